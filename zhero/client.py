@@ -65,10 +65,10 @@ from .core.schema.requests import (
 from .core.schema.values import Incarnation, JobInfo
 from .errors import NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
-from .runtime.batching import Batch, Waiter, fail, likeness
+from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.main_module import refuse_while_imported
-from .runtime.mailbox import Letter, Mailbox
+from .runtime.mailbox import Mailbox, ThreadCall
 from .runtime.network.connection import Connection
 from .settings import resolve as settings
 from .tasks.job import refuse_on_a_loop
@@ -116,7 +116,7 @@ class _OpenBatch:
     """A batch that accepts enqueues with the same `batch_key` until its asyncio task starts."""
 
     key: Hashable
-    batch: Batch
+    batch: EnqueueBatch
     task: asyncio.Task[Answer]
 
 
@@ -234,7 +234,7 @@ class Client(Hub):
         self._enqueued_soon: set[concurrent.futures.Future[Answer]] = set()
         self._mailbox = Mailbox(self._handle_thread_calls, _not_open_error)
         # each request, and the caller or batch that waits for it
-        self._request_tasks: dict[asyncio.Task[Answer], Waiter | Batch] = {}
+        self._request_tasks: dict[asyncio.Task[Answer], Waiter | EnqueueBatch] = {}
         self._open_batch: _OpenBatch | None = None
         self._deferred_count = 0  # calls deferred to the next loop iteration
         self._enqueues_in_flight = 0
@@ -335,7 +335,7 @@ class Client(Hub):
         while pending := [
             *(waiter.future for waiter in self._in_flight.values() if isinstance(waiter.call, Enqueue)),
             *(asyncio.wrap_future(future) for future in list(self._enqueued_soon)),
-            *(task for task, waiter in self._request_tasks.items() if not isinstance(waiter, Letter)),
+            *(task for task, waiter in self._request_tasks.items() if not isinstance(waiter, ThreadCall)),
         ]:
             await asyncio.wait(pending, timeout=_CLOSE_POLL_S)
             await asyncio.sleep(0)
@@ -512,7 +512,7 @@ class Client(Hub):
         """Fail the calls in flight on `connection`, or all calls if it is None."""
         for in_flight in self._in_flight.values():
             if connection in (None, in_flight.connection):
-                fail(in_flight.future, error)
+                fail_waiter(in_flight.future, error)
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 
@@ -528,7 +528,7 @@ class Client(Hub):
         if asyncio.get_running_loop() is not self._loop:
             return await asyncio.wrap_future(self.ask_soon(call))
         # While one enqueue waits for its reply, consecutive compatible enqueues are merged into one call.
-        if self._enqueues_in_flight and type(call) is Enqueue and (key := likeness(call)) is not None:
+        if self._enqueues_in_flight and type(call) is Enqueue and (key := batch_key(call)) is not None:
             return await self._ask_batched(key, call)
         if self._deferred_count and type(call) is not AwaitResult:  # this call must not overtake earlier batches
             self._open_batch = None
@@ -542,8 +542,8 @@ class Client(Hub):
     async def _ask_batched(self, key: Hashable, call: Enqueue) -> Answer:
         future: asyncio.Future[Answer] = self._loop.create_future()
         open_batch = self._open_batch
-        if open_batch is None or open_batch.key != key or not open_batch.batch.join(call, future):
-            batch = Batch(call, future, self._ask_alone)
+        if open_batch is None or open_batch.key != key or not open_batch.batch.try_add(call, future):
+            batch = EnqueueBatch(call, future, self._ask_alone)
             self._deferred_count += 1
             open_batch = self._open_batch = _OpenBatch(key, batch, self._start_request(batch, self._ask_batch(batch)))
         try:
@@ -553,25 +553,27 @@ class Client(Hub):
                 open_batch.task.cancel()
             raise
 
-    async def _ask_batch(self, batch: Batch) -> Answer:
+    async def _ask_batch(self, batch: EnqueueBatch) -> Answer:
         self._deferred_count -= 1
         self._open_batch = None
         return await self._ask_any_node(batch.call)
 
     def _ask_alone(self, call: Call, waiter: Waiter) -> None:
         task = self._start_request(waiter, self._ask_any_node(call))
-        if isinstance(waiter, Letter):
-            waiter.when_cancelled(self._loop, task.cancel)
+        if isinstance(waiter, ThreadCall):
+            waiter.on_cancel(self._loop, task.cancel)
         else:
             waiter.add_done_callback(lambda _: task.cancel())
 
-    def _handle_thread_calls(self, letters: list[Letter]) -> None:
+    def _handle_thread_calls(self, letters: list[ThreadCall]) -> None:
         # Calls from other threads are not batched. A refused batch is retried job by job, which would put its jobs
         # behind those that the same thread has enqueued since.
         for letter in letters:
             self._ask_alone(letter.call, letter)
 
-    def _start_request(self, waiter: Waiter | Batch, request: Coroutine[Any, Any, Answer]) -> asyncio.Task[Answer]:
+    def _start_request(
+        self, waiter: Waiter | EnqueueBatch, request: Coroutine[Any, Any, Answer]
+    ) -> asyncio.Task[Answer]:
         # not `create_task`: an eager task factory would start it before the next loop iteration
         task = asyncio.Task(request, loop=self._loop)
         self._request_tasks[task] = waiter
@@ -582,7 +584,7 @@ class Client(Hub):
         waiter = self._request_tasks.pop(task)
         error = _not_open_error() if task.cancelled() else task.exception()
         if error is not None:
-            fail(waiter, error)
+            fail_waiter(waiter, error)
         elif not waiter.done():
             waiter.set_result(task.result())
 
@@ -670,7 +672,7 @@ class Client(Hub):
             if not isinstance(in_flight.call, NEVER_RESENT_CALLS):
                 self._send(in_flight.connection, [ClientRequest(ref, in_flight.call)])
         except Exception as error:  # raised in the waiting caller
-            fail(in_flight.future, error)
+            fail_waiter(in_flight.future, error)
         else:
             in_flight.timer = self._schedule_resend(ref, in_flight.call, until_s)
 

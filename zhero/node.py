@@ -31,9 +31,9 @@ from .core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .hub import Hub
 from .logger import LOG
-from .runtime.adoption import Adoption, may_have_guests
+from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
-from .runtime.driver import Driver, Setup, journal_in
+from .runtime.driver import Driver, DriverSetup, open_journal_in
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import RUNNING, Handler, redacted
@@ -217,7 +217,7 @@ class Node(Hub):
         self._tasks_lock = threading.RLock()
         self._driver: Driver | None = None
         self._data_directory: DataDir | None = None
-        self._adoption: Adoption | None = None
+        self._adoption: JournalAdopter | None = None
         self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
         self._events: weakref.WeakSet[Events] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
@@ -244,7 +244,7 @@ class Node(Hub):
             self._tasks = by_name
             take_at(self, by_name.values())
             driver, specs = self._driver, self._specs()
-            if driver is None or driver.is_here:
+            if driver is None or driver.is_on_loop:
                 self._install_tasks(handlers, specs)
             else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
                 with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -370,20 +370,20 @@ class Node(Hub):
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
             stack.callback(data_directory.close)
-        setup = Setup(
-            site=Site(config.name, cluster, config.bind, config.advertise, __version__),
+        setup = DriverSetup(
+            network_config=Site(config.name, cluster, config.bind, config.advertise, __version__),
             workers=config.workers,
             limits=config.limits,
             profile=PROFILES[config.profile],
             stuck_after_ms=round(config.stuck_after * 1000),
             node=self,
-            boundary=lambda call: taken_in(call, self._tasks),
-            on_fact=self._handle_event,
-            on_failure=self._lifecycle.on_failure,
-            heard=lambda: bool(self._events),
-            journal=None
+            validate_client_call=lambda call: taken_in(call, self._tasks),
+            on_event=self._handle_event,
+            on_failure=self._lifecycle.on_heartbeat_failure,
+            has_job_listeners=lambda: bool(self._events),
+            open_journal=None
             if data_directory is None
-            else partial(journal_in, data_directory.folder, cluster, config.durability),
+            else partial(open_journal_in, data_directory.folder, cluster, config.durability),
             is_journal_optional=config.is_journal_optional,
             clock=self._clock(),
         )
@@ -395,17 +395,19 @@ class Node(Hub):
         await driver.open(stack)
         with self._tasks_lock:
             self._driver = driver
-            driver.begin(self._specs())
+            driver.start(self._specs())
         running_nodes.append(self)
-        can_recover_journals = may_have_guests(setup.site, driver.endpoint, majority=config.limits.majority)
+        can_recover_journals = can_run_recovery_nodes(
+            setup.network_config, driver.endpoint, majority=config.limits.majority
+        )
         if data_directory is not None and config.takes_a_slot and can_recover_journals:
-            self._adoption = adoption = Adoption(
+            self._adoption = adoption = JournalAdopter(
                 setup, config.slots, config.durability, driver.members, lambda: not driver.is_settled
             )
             stack.push_async_callback(adoption.close)
-            driver.before_leaving = adoption.end
+            driver.before_leaving = adoption.stop
             driver.lookups.is_recovering = adoption.is_recovering
-            adoption.begin()
+            adoption.start()
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver
@@ -466,7 +468,7 @@ class Node(Hub):
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
         ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
-        return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_ended()
+        return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_closed()
 
     def _drain_timeout_s(self, timeout: float | timedelta | None) -> float:
         return self.settings.drain_timeout if timeout is None else _parse_drain_timeout(timeout)
@@ -481,8 +483,8 @@ class Node(Hub):
             NotRunning: The node has not been started in this process.
         """
         if self.state in ("new", "forked"):
-            raise self._lifecycle.refusal()
-        await self._lifecycle.wait_ended()
+            raise self._lifecycle.state_error()
+        await self._lifecycle.wait_closed()
 
     def start(self) -> None:
         """Start the node from synchronous code, in a background thread with its own event loop.
@@ -522,11 +524,11 @@ class Node(Hub):
     def _on_fork(self) -> None:
         """Close inherited sockets and locks in a forked child, so that they do not outlive the parent."""
         if self._driver is not None:
-            self._driver.let_go()
+            self._driver.close_in_child()
         if self._data_directory is not None:
             self._data_directory.close()
         if self._adoption is not None:
-            self._adoption.let_go()
+            self._adoption.close_in_child()
 
     # --- members and events ---------------------------------------------------------------------------------------
 
@@ -540,7 +542,7 @@ class Node(Hub):
             TimeoutError: The call came from another thread, and the node's event loop is blocked.
         """
         driver = self._running()
-        if driver.is_here:
+        if driver.is_on_loop:
             return self._member_views(driver)
         found: concurrent.futures.Future[list[MemberView]] = concurrent.futures.Future()
 
@@ -557,7 +559,7 @@ class Node(Hub):
         return found.result(MEMBERS_TIMEOUT_S)
 
     def _member_views(self, driver: Driver) -> list[MemberView]:
-        return [MemberView.of(status, driver.me) for status in driver.members()]
+        return [MemberView.of(status, driver.incarnation) for status in driver.members()]
 
     @property
     def owner(self) -> MemberView | None:
@@ -594,7 +596,7 @@ class Node(Hub):
         """
         driver = self._running()
         events = Events(buffer)
-        if driver.is_here:
+        if driver.is_on_loop:
             self._subscribe(driver, events)
         else:
             driver.loop.call_soon_threadsafe(self._subscribe, driver, events)
@@ -605,7 +607,7 @@ class Node(Hub):
             events.end()
         else:
             self._events.add(events)
-            driver.listen()
+            driver.update_listening()
 
     def _handle_event(self, engine_event: EngineEvent) -> None:
         """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
@@ -619,7 +621,7 @@ class Node(Hub):
         elif isinstance(engine_event, DiskFailed):
             self._lifecycle.fail("its journal cannot be written")
         elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
-            self._adoption.look_soon()
+            self._adoption.scan_soon()
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 
@@ -645,7 +647,7 @@ class Node(Hub):
     def _running(self) -> Driver:
         driver = self._driver
         if driver is None or self._lifecycle.is_forked:
-            raise self._lifecycle.refusal()
+            raise self._lifecycle.state_error()
         return driver
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:

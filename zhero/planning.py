@@ -25,7 +25,7 @@ from .core.schema.requests import (
 from .core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobInfo, JobState
 from .errors import Bug, JobNotFound, NoMajority, NotAccepted, ParamsInvalid, QueueFull, Snooze, TaskNotFound
 from .logger import LOG
-from .runtime.cron import expression, in_zone, parted, zone_name
+from .runtime.cron import in_zone, parse_expression, parse_zone, split_zone
 from .tasks import options
 from .tasks.job import Channel, Job, JobOptions, encode_params, enqueue_encoded
 from .tasks.plans import Order
@@ -100,7 +100,7 @@ class Plan:
 
 
 def _to_plan(schedule: Order, hub: ScheduleApi) -> Plan:
-    expression_text, zone = parted(schedule.cron) if schedule.cron else (None, None)
+    expression_text, zone = split_zone(schedule.cron) if schedule.cron else (None, None)
 
     def to_datetime(time_ms: int) -> datetime:
         return in_zone(time_ms, zone or "UTC")
@@ -386,11 +386,11 @@ def _parse_schedule(
         field_name, value = "frequency", frequency
         every_ms = options.frequency_ms(frequency)
         field_name, value = "cron", cron
-        fields = "" if cron is None else expression(cron)
+        fields = "" if cron is None else parse_expression(cron)
         if bool(fields) == bool(every_ms):
             raise ValueError("pass exactly one of cron and frequency")
         field_name, value = "tz", tz
-        zone = zone_name(tz)
+        zone = parse_zone(tz)
         field_name, value = "times", times
         if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
             raise ValueError("expected an integer of at least 1, or None for no maximum")

@@ -26,7 +26,7 @@ except ImportError as error:
 
 from .core.schema.values import SCHEDULE_TASK, Status
 from .errors import Signal
-from .runtime.cron import parted
+from .runtime.cron import split_zone
 from .runtime.execution.handlers import RUNNING, Context, Running, current, decoded
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.plans import Order
@@ -300,7 +300,7 @@ def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, obje
     if not slug or len(slug) > _SLUG_MAX_LENGTH or not name.isascii():  # a checksum keeps such names apart
         slug = f"{slug}-{zlib.crc32(name.encode(errors='replace')):08x}"[-_SLUG_MAX_LENGTH:].lstrip("-")
     monitor: dict[str, object] = {"monitor_slug": slug}
-    expression, zone = parted(cron)
+    expression, zone = split_zone(cron)
     minutes, rest_ms = divmod(frequency_ms, 60_000)
     if expression:
         monitor["monitor_config"] = {"schedule": {"type": "crontab", "value": expression}, "timezone": zone}

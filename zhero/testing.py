@@ -141,7 +141,7 @@ class TestNode(Node):
         return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
 
     def _clock(self) -> Clock:
-        return Clock(begins_ms=self._start_at_ms)
+        return Clock(start_at_ms=self._start_at_ms)
 
     def wall_ms(self) -> float:
         """Return the time against which `run_at` is measured: the test's clock if `now` was given, else real time."""
@@ -177,7 +177,7 @@ class TestNode(Node):
             TimeoutError: Some jobs took longer than `timeout`. The message names them.
         """
         driver = self._running()
-        if not driver.is_here:
+        if not driver.is_on_loop:
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         until_ms = deadline_after(driver.clock.now_ms(), span_ms(seconds))
         events = self.events(EVENTS_MAX_COUNT)
@@ -193,7 +193,7 @@ class TestNode(Node):
             RuntimeError: The call came from the node's event loop, which it would block.
         """
         driver = self._running()
-        if driver.is_here:
+        if driver.is_on_loop:
             raise RuntimeError("advance_sync() would block the loop of this node: await node.advance() here")
         return self.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
@@ -210,7 +210,7 @@ class TestNode(Node):
             RuntimeError: called on the node's event loop; use `await node.all_jobs()` there.
         """
         driver = self._running()
-        if driver.is_here:
+        if driver.is_on_loop:
             raise RuntimeError("enqueued() would block the loop of this node: await node.all_jobs() here")
         name = name.name if isinstance(name, Task) else name
         if name is not None and name not in self.tasks:
@@ -254,7 +254,7 @@ class TestNode(Node):
         self._record_enqueue(call)
         future = super().ask_soon(call)
         future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
-        if self._runs_inline(call) and not self._running().is_here:
+        if self._runs_inline(call) and not self._running().is_on_loop:
             self.advance_sync()
         return future
 
@@ -272,7 +272,7 @@ class TestNode(Node):
         """Wait until the node is idle, and return the next due time on the node's clock."""
         deadline_s, idle_count = time.monotonic() + timeout, 0
         for poll in itertools.count():
-            next_ms = driver.rests_until_ms()
+            next_ms = driver.idle_until_ms()
             idle_count = 0 if next_ms is None else idle_count + 1
             if next_ms is not None and idle_count >= IDLE_ITERATIONS and not await self._has_runnable_job():
                 return next_ms

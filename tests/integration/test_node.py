@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.runtime.callers import CALLS_PER_TURN
+from zhero.runtime.callers import CALLS_PER_ITERATION
 
 QUICK: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
 
@@ -196,10 +196,10 @@ def test_busy_caller_yields_to_the_event_loop() -> None:
 
             loop.call_soon(turn)
             for _ in range(10):
-                await node.enqueue_many(add, [{"a": 1}] * (CALLS_PER_TURN + 1))
+                await node.enqueue_many(add, [{"a": 1}] * (CALLS_PER_ITERATION + 1))
             assert turns >= 10
             turns = 0
-            for _ in range(10 * CALLS_PER_TURN):
+            for _ in range(10 * CALLS_PER_ITERATION):
                 await add.enqueue(1)
             assert 1 <= turns <= 10
 

@@ -18,7 +18,7 @@ import zhero
 from zhero.core.schema.facts import DiskFailed, JobFinished
 from zhero.core.schema.values import Failure, JobId, Status
 from zhero.logger import LOG
-from zhero.runtime.log_limit import Telling
+from zhero.runtime.log_limit import EventLogger
 from zhero.sentry import Sentry
 from zhero.testing import TestNode
 
@@ -160,15 +160,15 @@ def test_failure_outside_the_middleware_is_reported_once(task: Any, expected: li
 
 def test_poisoned_and_lost_jobs_are_reported_once() -> None:
     Sentry()
-    log = Telling(LOG)
-    log.tell(JobFinished(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
-    log.tell(JobFinished(JobId(2), "charge", True, 1, Status.LOST, 0, None))
+    log = EventLogger(LOG)
+    log.log(JobFinished(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
+    log.log(JobFinished(JobId(2), "charge", True, 1, Status.LOST, 0, None))
     assert reported() == ["Poisoned", "JobLost"]
 
 
 def test_other_error_logs_remain_events() -> None:
     Sentry()
-    Telling(LOG).tell(DiskFailed("disk on fire"))
+    EventLogger(LOG).log(DiskFailed("disk on fire"))
     (event,) = EVENTS
     assert "disk on fire" in event["logentry"]["message"]
 

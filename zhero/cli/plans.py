@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ..client import Client
 from ..planning import Plan
-from ..runtime.cron import in_words
+from ..runtime.cron import describe
 from ..tasks.typed import guessed
 from .output import format_duration, format_time, print_notice, show_table
 
@@ -46,7 +46,7 @@ def _row(schedule: Plan) -> Sequence[object]:
     when = (
         f"every {format_duration(schedule.frequency)}"
         if schedule.cron is None
-        else in_words(f"{schedule.cron} {schedule.tz}")
+        else describe(f"{schedule.cron} {schedule.tz}")
     )
     return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, _format_next_run(schedule)
 

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 
 from ..client import Client
-from ..runtime.cron import in_words
+from ..runtime.cron import describe
 from ..views.models import PlanView
 from .output import format_duration, print_notice, show_json, show_table
 from .plans import show_runtime_schedules
@@ -40,7 +40,7 @@ def show_periodic_tasks(plans: Sequence[PlanView]) -> None:
 def _format_rule(plan: PlanView) -> str:
     if plan.cron is None:
         return f"every {format_duration(plan.frequency_ms)}"
-    return in_words(f"{plan.cron} {plan.tz}") if plan.cron else "by cron"
+    return describe(f"{plan.cron} {plan.tz}") if plan.cron else "by cron"
 
 
 def _format_next_run(plan: PlanView) -> str:

@@ -34,47 +34,47 @@ from ..core.schema.values import MemberState, NodeId
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from ..logger import LOG
 from .blocking import in_thread
-from .driver import Driver, Setup, journal_in
+from .driver import Driver, DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, last_holders, unheld
 from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import Site
 
-FIRST_S = 1.0
+FIRST_SCAN_DELAY_S = 1.0
 """Delay of the first scan, so that nodes that start at the same time can lock their own slots first."""
-WAITING_S = 0.5
+JOINING_SCAN_INTERVAL_S = 0.5
 """Time between scans while this node waits for its former peers."""
-LOOK_S = 5.0
-SOON_S = 0.5
+SCAN_INTERVAL_S = 5.0
+SCAN_AFTER_DEPARTURE_S = 0.5
 """Delay of the scan after a member has left or died. Its process releases its slot last."""
-AGAIN_S = 60.0
+RETRY_INTERVAL_S = 60.0
 """Time before the next attempt on a slot that could not be used or still has a journal after recovery."""
-LOOK_AT_GUESTS_S = 0.05
-SETTLE_S = 10.0
+RECOVERY_POLL_S = 0.05
+RECONCILE_TIMEOUT_S = 10.0
 """Time, on top of `solo_after`, for a recovery node to find out which shards it is still the primary of."""
-HAND_OVER_S = 5.0
+HANDOFF_TIMEOUT_S = 5.0
 """Time for a recovery node to leave. Jobs that it has not handed off stay in its journal for a later attempt."""
-HURRY_S = 2.0
+SHUTDOWN_GRACE_S = 2.0
 """Time for recovery nodes to finish reconciling once this node starts to leave."""
-GUESTS_MAX_COUNT = 8
+RECOVERY_NODES_MAX_COUNT = 8
 """Limit on concurrent recovery nodes. Each needs four threads and a connection to every member."""
-_GUEST_NAME = re.compile(r"-journal-\d+$")
+_RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
-def may_have_guests(site: Site, endpoint: str, *, majority: bool) -> bool:
+def can_run_recovery_nodes(config: Site, endpoint: str, *, majority: bool) -> bool:
     """Return whether a second node in this process could be an ordinary member. This node listens at `endpoint`.
 
     A recovery node listens on a random port, which all members must be able to reach. It would also count towards a
     majority, so there are no recovery nodes in majority mode.
     """
-    host, port = parse_endpoint(site.bind) or ("", 0)
-    _, advertised = parse_endpoint(site.advertise or "") or ("", 0)
-    _, own = parse_endpoint(endpoint) or ("", 0)
+    host, port = parse_endpoint(config.bind) or ("", 0)
+    _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
+    _, own_port = parse_endpoint(endpoint) or ("", 0)
     # If another local node has the configured port, this node already depends on other ports being reachable.
-    is_free = is_loopback(host) or port != own
-    return is_free and not advertised and not majority
+    may_use_any_port = is_loopback(host) or port != own_port
+    return may_use_any_port and not advertised_port and not majority
 
 
-class Adoption:
+class JournalAdopter:
     """A background task that scans for orphaned journals and recovers them.
 
     Args:
@@ -87,92 +87,95 @@ class Adoption:
 
     def __init__(
         self,
-        setup: Setup,
+        setup: DriverSetup,
         roots: Callable[[], Iterable[Path]],
         durability: str,
         members: Callable[[], list[MemberStatus]],
-        waits: Callable[[], bool],
+        is_waiting_for_peers: Callable[[], bool],
     ) -> None:
         self._setup = setup
         self._roots = roots
         self._durability = durability
         self._members = members
-        self._waits = waits
-        self._later: dict[Path, float] = {}
-        self._guests: list[_Guest] = []
-        self._wanted = asyncio.Event()
-        self._ends = asyncio.Event()
-        self._until = math.inf  # when recovery nodes must leave, reconciled or not
+        self._is_waiting_for_peers = is_waiting_for_peers
+        self._retry_at: dict[Path, float] = {}
+        self._recovery_nodes: list[_RecoveryNode] = []
+        self._scan_requested = asyncio.Event()
+        self._stopping = asyncio.Event()
+        self._deadline = math.inf  # when recovery nodes must leave, reconciled or not
         self._task: asyncio.Task[None] | None = None
         self._recovering_until = -math.inf
         self._watcher: asyncio.Task[None] | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start scanning."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
-    def look_soon(self) -> None:
+    def scan_soon(self) -> None:
         """Scan early, because a member has left or died."""
-        self._wanted.set()
+        self._scan_requested.set()
         self._expect_recovery()
 
     def is_recovering(self) -> bool:
         """Return whether a slot may have jobs or results that no member knows yet."""
-        return time.monotonic() < self._recovering_until and not self._ends.is_set()
+        return time.monotonic() < self._recovering_until and not self._stopping.is_set()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop scanning. Running recovery nodes may finish their handoff, since aborting it would run jobs twice."""
-        if not self._ends.is_set():
-            self._until = min(self._until, time.monotonic() + HURRY_S)
-            self._ends.set()
-            self._wanted.set()
+        if not self._stopping.is_set():
+            self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
+            self._stopping.set()
+            self._scan_requested.set()
 
     async def close(self) -> None:
         """Stop scanning, and wait until all recovery nodes are closed."""
-        self.end()
+        self.stop()
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
             await asyncio.wait([task, self._watcher or task])
-        for guest in self._guests:  # any that remain ran on a loop that has been closed
-            await guest.close()
+        for recovery_node in self._recovery_nodes:  # any that remain ran on a loop that has been closed
+            await recovery_node.close()
 
-    def let_go(self) -> None:
+    def close_in_child(self) -> None:
         """Close the descriptors that a forked child has inherited from the recovery nodes."""
-        for guest in self._guests:
-            guest.let_go()
+        for recovery_node in self._recovery_nodes:
+            recovery_node.close_in_child()
 
     async def _run(self) -> None:
-        await self._wait(FIRST_S)
+        await self._wait(FIRST_SCAN_DELAY_S)
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
-            while not self._ends.is_set():
-                waits = self._waits()
-                found = await in_thread("zhero-journals", partial(self._find, self._nodes(), waits=waits))
-                self._guests = [self._guest(held) for held in found]
-                if self._guests:
-                    await self._have_guests()
+            while not self._stopping.is_set():
+                is_waiting_for_peers = self._is_waiting_for_peers()
+                orphans = await in_thread(
+                    "zhero-journals",
+                    partial(self._lock_orphans, self._alive_node_ids(), is_waiting_for_peers=is_waiting_for_peers),
+                )
+                self._recovery_nodes = [self._create_recovery_node(data_dir) for data_dir in orphans]
+                if self._recovery_nodes:
+                    await self._run_recovery_nodes()
                 else:
-                    await self._wait(WAITING_S if waits else LOOK_S)
+                    await self._wait(JOINING_SCAN_INTERVAL_S if is_waiting_for_peers else SCAN_INTERVAL_S)
 
-    def _nodes(self) -> Collection[NodeId]:
-        return {it.member.incarnation.node for it in self._alive()}
+    def _alive_node_ids(self) -> Collection[NodeId]:
+        return {status.member.incarnation.node for status in self._alive_members()}
 
-    def _alive(self) -> list[MemberStatus]:
-        return [it for it in self._members() if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+    def _alive_members(self) -> list[MemberStatus]:
+        return [status for status in self._members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
 
     async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._wanted.wait()
-            if not self._ends.is_set():
-                self._wanted.clear()
-                await asyncio.sleep(SOON_S)
+                await self._scan_requested.wait()
+            if not self._stopping.is_set():
+                self._scan_requested.clear()
+                await asyncio.sleep(SCAN_AFTER_DEPARTURE_S)
 
     # --- recovery progress --------------------------------------------------------------------------------------------
 
     def _expect_recovery(self) -> None:
         self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
-        if not self._ends.is_set() and (self._watcher is None or self._watcher.done()):
+        if not self._stopping.is_set() and (self._watcher is None or self._watcher.done()):
             self._watcher = asyncio.get_running_loop().create_task(self._watch_recovery(), name="zhero-recovery")
 
     async def _watch_recovery(self) -> None:
@@ -184,7 +187,7 @@ class Adoption:
                     return
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(REPEAT_S):
-                        await self._ends.wait()
+                        await self._stopping.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
         """Return whether each journal belongs to a regular member, ignoring those whose recovery is postponed.
@@ -192,88 +195,94 @@ class Adoption:
         A lock proves nothing: its holder may be a node that has not joined yet, or a recovery node that is still
         handing off.
         """
-        now, visited = time.monotonic(), {guest.folder for guest in self._guests}
-        pids = [pid for folder, pid in holders.items() if folder in visited or self._later.get(folder, now) <= now]
-        members = [it.member.pid for it in self._alive() if not _GUEST_NAME.search(it.member.name)]
+        now, in_recovery = time.monotonic(), {recovery_node.folder for recovery_node in self._recovery_nodes}
+        pids = [
+            pid for folder, pid in holders.items() if folder in in_recovery or self._retry_at.get(folder, now) <= now
+        ]
+        members = [
+            status.member.pid for status in self._alive_members() if not _RECOVERY_NODE_NAME.search(status.member.name)
+        ]
         return Counter(pids) <= Counter(members)
 
     # --- scanning -----------------------------------------------------------------------------------------------------
 
-    def _find(self, alive: Collection[NodeId], *, waits: bool) -> list[DataDir]:
+    def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
         """Lock and return the orphaned slots that need a recovery node. This blocks, so it runs in a thread."""
-        found: list[DataDir] = []
+        orphans: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unheld(root)]:
-            if self._later.get(folder, now) > now or len(found) == GUESTS_MAX_COUNT:
+            if self._retry_at.get(folder, now) > now or len(orphans) == RECOVERY_NODES_MAX_COUNT:
                 continue
             try:
-                held = DataDir(folder)
+                data_dir = DataDir(folder)
             except DataDirLocked:  # a starting node has just locked it
                 continue
             except DataDirInvalid:  # it belongs to another machine or user
-                self._later[folder] = now + AGAIN_S
+                self._retry_at[folder] = now + RETRY_INTERVAL_S
                 continue
             # Even an empty journal may belong to a former peer that this node is waiting for.
-            if waits or _is_needed(held, alive):
-                found.append(held)
+            if is_waiting_for_peers or _keep_or_remove_journal(data_dir, alive):
+                orphans.append(data_dir)
             else:
-                held.close()
-        return found
+                data_dir.close()
+        return orphans
 
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 
-    async def _have_guests(self) -> None:
+    async def _run_recovery_nodes(self) -> None:
         """Start the recovery nodes, wait until they have reconciled their shards, and hand off their jobs."""
         # Start them together: former peers have replicas of each other's shards and wait for each other.
-        await asyncio.gather(*[guest.open() for guest in self._guests])
-        if not self._ends.is_set():
-            self._until = time.monotonic() + self._setup.limits.solo_after_ms / 1000 + SETTLE_S
-        while time.monotonic() < self._until and not all(guest.is_settled for guest in self._guests):
-            await asyncio.sleep(LOOK_AT_GUESTS_S)
-        alive = self._nodes()
-        remaining = await asyncio.gather(*[guest.hand_over(alive) for guest in self._guests])
-        for guest, has_journal in zip(self._guests, remaining, strict=True):
+        await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
+        if not self._stopping.is_set():
+            self._deadline = time.monotonic() + self._setup.limits.solo_after_ms / 1000 + RECONCILE_TIMEOUT_S
+        while time.monotonic() < self._deadline and not all(
+            recovery_node.is_settled for recovery_node in self._recovery_nodes
+        ):
+            await asyncio.sleep(RECOVERY_POLL_S)
+        alive = self._alive_node_ids()
+        remaining = await asyncio.gather(*[recovery_node.hand_off(alive) for recovery_node in self._recovery_nodes])
+        for recovery_node, has_journal in zip(self._recovery_nodes, remaining, strict=True):
             if has_journal:  # an emptied slot may soon have the journal of another node
-                self._later[guest.folder] = time.monotonic() + AGAIN_S
-        self._guests = []
+                self._retry_at[recovery_node.folder] = time.monotonic() + RETRY_INTERVAL_S
+        self._recovery_nodes = []
 
-    def _guest(self, held: DataDir) -> _Guest:
-        site = self._setup.site
-        host, _ = parse_endpoint(site.bind) or ("", 0)
-        name = f"{site.name[: NAME_MAX_LENGTH - 12]}-journal-{held.folder.name}"
+    def _create_recovery_node(self, data_dir: DataDir) -> _RecoveryNode:
+        config = self._setup.network_config
+        host, _ = parse_endpoint(config.bind) or ("", 0)
+        name = f"{config.name[: NAME_MAX_LENGTH - 12]}-journal-{data_dir.folder.name}"
         setup = replace(
             self._setup,
-            site=replace(site, name=name, bind=format_endpoint(host, 0)),
+            network_config=replace(config, name=name, bind=format_endpoint(host, 0)),
             workers=0,
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,
             on_failure=lambda: None,
-            heard=lambda: False,
-            journal=partial(journal_in, held.folder, site.cluster, self._durability),
+            has_job_listeners=lambda: False,
+            open_journal=partial(open_journal_in, data_dir.folder, config.cluster, self._durability),
         )
-        return _Guest(held, setup)
+        return _RecoveryNode(data_dir, setup)
 
 
-class _Guest:
+class _RecoveryNode:
     """A temporary node that hands off the jobs of one orphaned journal."""
 
-    def __init__(self, held: DataDir, setup: Setup) -> None:
-        self.folder = held.folder
-        self._held = held
+    def __init__(self, data_dir: DataDir, setup: DriverSetup) -> None:
+        self.folder = data_dir.folder
+        self._data_dir = data_dir
         self._stack = AsyncExitStack()
-        self._driver = Driver(replace(setup, on_fact=self._hear), {}, _quiet())
+        self._driver = Driver(replace(setup, on_event=self._handle_event), {}, _errors_only_logger())
         self._is_open = False
 
     async def open(self) -> None:
         """Join the cluster. On failure, log a warning and leave the journal unchanged."""
-        LOG.info("· recovering orphaned journal path=%s", self._held.folder)
+        LOG.info("· recovering orphaned journal path=%s", self._data_dir.folder)
         try:
             await self._driver.open(self._stack)
-            self._driver.visit()
+            self._driver.start_as_recovery_node()
             self._is_open = True
         except (ZheroError, OSError) as error:
             LOG.warning(
-                "! cannot recover orphaned journal; its jobs stay on disk path=%s: %s", self._held.folder, error
+                "! cannot recover orphaned journal; its jobs stay on disk path=%s: %s", self._data_dir.folder, error
             )
 
     @property
@@ -281,46 +290,46 @@ class _Guest:
         """Whether the node knows which shards it is still the primary of, or is not open."""
         return not self._is_open or self._driver.is_settled
 
-    def _hear(self, fact: EngineEvent) -> None:
-        if isinstance(fact, DiskFailed | IdentityTaken) and self._is_open:
+    def _handle_event(self, event: EngineEvent) -> None:
+        if isinstance(event, DiskFailed | IdentityTaken) and self._is_open:
             self._driver.leave(0)
 
-    async def hand_over(self, alive: Collection[NodeId]) -> bool:
+    async def hand_off(self, alive: Collection[NodeId]) -> bool:
         """Leave the cluster and unlock the slot. Return whether the journal is kept because it is still needed."""
         if self._is_open:
-            await self._driver.leave(HAND_OVER_S)
+            await self._driver.leave(HANDOFF_TIMEOUT_S)
             self._is_open = False
         await self._stack.aclose()
-        is_needed = await in_thread("zhero-journals", partial(_is_needed, self._held, alive))
-        self._held.close()
+        is_needed = await in_thread("zhero-journals", partial(_keep_or_remove_journal, self._data_dir, alive))
+        self._data_dir.close()
         return is_needed
 
     async def close(self) -> None:
         """Close the node and unlock the slot without a handoff."""
         self._is_open = False
         await self._stack.aclose()
-        self._held.close()
+        self._data_dir.close()
 
-    def let_go(self) -> None:
+    def close_in_child(self) -> None:
         """Close the descriptors that a forked child has inherited."""
         if self._is_open:
-            self._driver.let_go()
-        self._held.close()
+            self._driver.close_in_child()
+        self._data_dir.close()
 
 
-def _is_needed(held: DataDir, alive: Collection[NodeId]) -> bool:
+def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
     """Return whether the journal still has something to recover. If it does not, remove it."""
     from .journal.leftovers import leftover, remove  # imported late: a node without a journal needs no SQLite
 
-    left = leftover(held.folder)
-    if left.is_needed(alive) or left.is_remembered:
+    summary = leftover(data_dir.folder)
+    if summary.is_needed(alive) or summary.is_remembered:
         return True
     with contextlib.suppress(OSError):
-        remove(held.folder)
+        remove(data_dir.folder)
     return False
 
 
-def _quiet() -> logging.Logger:
+def _errors_only_logger() -> logging.Logger:
     """Return a logger for recovery nodes, whose routine joining and leaving is not worth logging."""
     logger = logging.Logger("zhero", logging.ERROR)
     logger.parent = LOG

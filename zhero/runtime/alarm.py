@@ -12,41 +12,41 @@ from collections.abc import Callable
 
 from .clock import Clock
 
-LOOK_EVERY_MS = 5
+CHECK_INTERVAL_MS = 5
 """Time between deadline checks while inputs keep arriving. A new, earlier deadline can be missed by this much."""
-LOOK_AFTER_MS = 2
+CHECK_DELAY_MS = 2
 """Time from the first input after a pause to the deadline check. By then the job has reached another process."""
 
 
 class Alarm:
     """A one-shot timer on the running loop. Its callback must set it again."""
 
-    def __init__(self, clock: Clock, ring: Callable[[], None]) -> None:
+    def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
-        self._ring = ring
+        self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
         self._at_ms: int | None = None  # None if the timer is not set
-        self._looked_at_ms = 0
+        self._checked_at_ms = 0
         self._is_closed = False
 
     def set(self, deadline_ms: int | None, now_ms: int) -> None:
         """Set the timer to the deadline that the engine has just reported."""
-        self._looked_at_ms = now_ms
+        self._checked_at_ms = now_ms
         if deadline_ms != self._at_ms:
-            self._move(deadline_ms)
+            self._reschedule(deadline_ms)
 
-    def soon(self, now_ms: int) -> None:
+    def check_soon(self, now_ms: int) -> None:
         """Make sure that the timer fires soon, because an input may have moved the deadline closer."""
-        if self._at_ms is None or self._at_ms > now_ms + LOOK_EVERY_MS:
-            self._move(max(self._looked_at_ms + LOOK_EVERY_MS, now_ms + LOOK_AFTER_MS))
+        if self._at_ms is None or self._at_ms > now_ms + CHECK_INTERVAL_MS:
+            self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms + CHECK_DELAY_MS))
 
     def close(self) -> None:
         """Cancel the timer permanently."""
         self._is_closed = True
-        self._move(None)
+        self._reschedule(None)
 
-    def _move(self, at_ms: int | None) -> None:
+    def _reschedule(self, at_ms: int | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._at_ms = None, at_ms
@@ -55,4 +55,4 @@ class Alarm:
 
     def _on_timer(self) -> None:
         self._timer = self._at_ms = None
-        self._ring()
+        self._callback()

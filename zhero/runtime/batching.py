@@ -23,20 +23,24 @@ PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
-SHARED = ("task", "priority", "announce", "function", "definition", "carried")
+SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried")
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
-ALONE = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
+UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
 """The remaining fields of `Enqueue`, except `jobs`. A call that sets any of them is never batched."""
 
-_shared, _alone = attrgetter(*SHARED), attrgetter(*ALONE)
+_get_shared_fields, _get_unbatchable_fields = attrgetter(*SHARED_FIELDS), attrgetter(*UNBATCHABLE_FIELDS)
 
 
-def likeness(call: Enqueue, apart: Container[str] = ()) -> Hashable | None:
+def batch_key(call: Enqueue, unbatched_tasks: Container[str] = ()) -> Hashable | None:
     """Return a key that is equal for calls that can share a batch, or None if this call cannot be batched."""
-    return None if len(call.jobs) != 1 or call.task in apart or any(_alone(call)) else _shared(call)
+    return (
+        None
+        if len(call.jobs) != 1 or call.task in unbatched_tasks or any(_get_unbatchable_fields(call))
+        else _get_shared_fields(call)
+    )
 
 
-class Batch:
+class EnqueueBatch:
     """One `Enqueue` call for many callers. It has the methods of a future, and splits the answer among the callers.
 
     Args:
@@ -45,22 +49,22 @@ class Batch:
         resubmit: Submits one caller's job on its own.
     """
 
-    def __init__(self, first: Enqueue, waiter: Waiter, again: Callable[[Enqueue, Waiter], object]) -> None:
+    def __init__(self, first: Enqueue, waiter: Waiter, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
         self.call = first
-        self._again = again
+        self._resubmit = resubmit
         self._waiters = [waiter]
-        self._bytes = len(first.jobs[0][1])
+        self._size_bytes = len(first.jobs[0][1])
 
-    def join(self, call: Enqueue, waiter: Waiter) -> bool:
+    def try_add(self, call: Enqueue, waiter: Waiter) -> bool:
         """Add a single-job call and its future. Return False if the batch is full."""
-        size_bytes, count = self._bytes + len(call.jobs[0][1]), len(self._waiters)
+        size_bytes, count = self._size_bytes + len(call.jobs[0][1]), len(self._waiters)
         if count >= JOBS_MAX_COUNT or size_bytes > PARAMS_MAX_BYTES:
             return False
         if count == 1:  # copy the call, which still belongs to the first caller
             self.call = replace(self.call, jobs=[*self.call.jobs])
         self.call.jobs += call.jobs
         self._waiters.append(waiter)
-        self._bytes = size_bytes
+        self._size_bytes = size_bytes
         return True
 
     def done(self) -> bool:
@@ -70,11 +74,11 @@ class Batch:
     def set_result(self, answer: Answer) -> None:
         """Give each caller the answer for its own job."""
         if isinstance(answer, Accepted):
-            for (asked, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
+            for (requested_id, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
                 if not waiter.done():
-                    waiter.set_result(Accepted([job], answer.existed and job != asked))
+                    waiter.set_result(Accepted([job], answer.existed and job != requested_id))
             return
-        waiting = [it for it in zip(self.call.jobs, self._waiters, strict=True) if not it[1].done()]
+        waiting = [pair for pair in zip(self.call.jobs, self._waiters, strict=True) if not pair[1].done()]
         if len(self._waiters) == 1:
             for _, waiter in waiting:
                 waiter.set_result(answer)
@@ -82,16 +86,16 @@ class Batch:
             for (job, _), waiter in waiting:
                 waiter.set_result(Refused(answer.reason, f"{job:032x}"))
         else:  # Nothing was enqueued. Resubmit one by one: some jobs may succeed, and the rest get their own errors.
-            for named, waiter in waiting:
-                self._again(replace(self.call, jobs=[named]), waiter)
+            for entry, waiter in waiting:
+                self._resubmit(replace(self.call, jobs=[entry]), waiter)
 
     def set_exception(self, error: BaseException) -> None:
         """Fail every caller that is still waiting."""
         for waiter in self._waiters:
-            fail(waiter, error)
+            fail_waiter(waiter, error)
 
 
-def fail(waiter: Waiter | Batch, error: BaseException) -> None:
+def fail_waiter(waiter: Waiter | EnqueueBatch, error: BaseException) -> None:
     """Set the error on a future or batch, unless it is already done."""
     if waiter.done():
         return
@@ -102,31 +106,31 @@ def fail(waiter: Waiter | Batch, error: BaseException) -> None:
         waiter.exception()  # mark it as retrieved, because the caller may never await it
 
 
-class Together:
+class Batcher:
     """The batches of the current loop iteration.
 
     Attributes:
         batches: The batches, in the order of their first jobs.
     """
 
-    def __init__(self, again: Callable[[Enqueue, Waiter], object]) -> None:
-        self._again = again
-        self.batches: list[Batch] = []
-        self._open: dict[Hashable, Batch] = {}
+    def __init__(self, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
+        self._resubmit = resubmit
+        self.batches: list[EnqueueBatch] = []
+        self._open: dict[Hashable, EnqueueBatch] = {}
 
-    def join(self, alike: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
+    def add(self, key: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
         """Add a call to the open batch with its `batch_key`. Return whether that required a new batch.
 
         With `in_order`, the call may join only the newest batch, so that it overtakes no other call.
         """
-        batch = self._open.get(alike)
-        if batch is not None and (not in_order or batch is self.batches[-1]) and batch.join(call, waiter):
+        batch = self._open.get(key)
+        if batch is not None and (not in_order or batch is self.batches[-1]) and batch.try_add(call, waiter):
             return False
-        batch = self._open[alike] = Batch(call, waiter, self._again)
+        batch = self._open[key] = EnqueueBatch(call, waiter, self._resubmit)
         self.batches.append(batch)
         return True
 
-    def take(self) -> list[Batch]:
+    def take(self) -> list[EnqueueBatch]:
         """Remove and return all batches. Later calls start new ones."""
         taken, self.batches = self.batches, []
         self._open.clear()

@@ -25,23 +25,23 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
     instead.
     """
     loop = asyncio.get_running_loop()
-    ended: asyncio.Future[T] = loop.create_future()
-    thread = threading.Thread(target=_call, args=[function, ended, loop], name=name, daemon=True)
+    future: asyncio.Future[T] = loop.create_future()
+    thread = threading.Thread(target=_call, args=[function, future, loop], name=name, daemon=True)
     try:
         thread.start()
     except RuntimeError:
         return function()
     cancelled: asyncio.CancelledError | None = None
-    while not ended.done():
+    while not future.done():
         try:
-            await asyncio.wait([ended])
+            await asyncio.wait([future])
         except asyncio.CancelledError as error:
             cancelled = error
     thread.join()
     if cancelled is not None:
-        ended.exception()  # otherwise asyncio reports it as never retrieved
+        future.exception()  # otherwise asyncio reports it as never retrieved
         raise cancelled
-    return ended.result()
+    return future.result()
 
 
 class WorkerThread:
@@ -55,13 +55,13 @@ class WorkerThread:
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a call, and return a future for its result on the running loop."""
         loop = asyncio.get_running_loop()
-        ended: asyncio.Future[T] = loop.create_future()
-        self._calls.put(partial(_call, function, ended, loop))
-        return ended
+        future: asyncio.Future[T] = loop.create_future()
+        self._calls.put(partial(_call, function, future, loop))
+        return future
 
-    def end(self, last: Callable[[], None]) -> None:
+    def stop(self, final_call: Callable[[], None]) -> None:
         """Run the queued calls and then `final_call`, and block until the thread has exited."""
-        self._calls.put(last)
+        self._calls.put(final_call)
         self._calls.put(None)
         self._thread.join()
 
@@ -70,19 +70,19 @@ class WorkerThread:
             call()
 
 
-def _call(function: Callable[[], T], ended: asyncio.Future[T], loop: asyncio.AbstractEventLoop) -> None:
+def _call(function: Callable[[], T], future: asyncio.Future[T], loop: asyncio.AbstractEventLoop) -> None:
     try:
-        tell = partial(_tell, ended, function(), None)
+        resolve = partial(_resolve_future, future, function(), None)
     except BaseException as error:
-        tell = partial(_tell, ended, None, error)
+        resolve = partial(_resolve_future, future, None, error)
     with contextlib.suppress(RuntimeError):  # the loop has been closed, so no caller is waiting
-        loop.call_soon_threadsafe(tell)
+        loop.call_soon_threadsafe(resolve)
 
 
-def _tell(ended: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    if ended.done():  # the caller was cancelled
+def _resolve_future(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
+    if future.done():  # the caller was cancelled
         return
     if error is None:
-        ended.set_result(result)
+        future.set_result(result)
     else:
-        ended.set_exception(error)
+        future.set_exception(error)

@@ -15,10 +15,10 @@ from ..core.schema.effects import Reply
 from ..core.schema.requests import Answer, Call, Enqueue
 from ..core.schema.values import TaskSpec
 from ..errors import NotRunning
-from .batching import Batch, Together, Waiter, fail, likeness
-from .mailbox import Letter, Mailbox
+from .batching import Batcher, EnqueueBatch, Waiter, batch_key, fail_waiter
+from .mailbox import Mailbox, ThreadCall
 
-CALLS_PER_TURN = 100
+CALLS_PER_ITERATION = 100
 """Number of calls after which a caller must yield to the event loop. Each job of a batch counts as a call."""
 
 
@@ -39,26 +39,26 @@ class Callers:
 
     def __init__(
         self,
-        put: Callable[[int, Call], None],
+        submit: Callable[[int, Call], None],
         wake: Callable[[], None],
-        give_up: Callable[[int], None],
-        not_running: Callable[[], NotRunning],
+        abandon: Callable[[int], None],
+        not_running_error: Callable[[], NotRunning],
     ) -> None:
-        self._put = put
+        self._submit = submit
         self._wake = wake
-        self._give_up = give_up
-        self._not_running = not_running
+        self._abandon = abandon
+        self._not_running_error = not_running_error
         self._running = False
-        self._futures: dict[int, Waiter | Batch] = {}  # by reference number
-        self._accepting = 0  # unbatched enqueues that are waiting to be committed
-        self._is_crowded = False  # many callers enqueue in each loop iteration, and are answered at once
-        self._apart: set[str] = set()
-        self._together = Together(self._put_for)
-        self._answer: Answer | None = None  # a reply that arrived before `submit` returned
-        self._ref = 0
-        self._calling = 0
-        self._calls_since_turn = 0
-        self.mailbox = Mailbox(self._take_letters, not_running)
+        self._futures: dict[int, Waiter | EnqueueBatch] = {}  # by reference number
+        self._uncommitted_count = 0  # unbatched enqueues that are waiting to be committed
+        self._has_many_callers = False  # many callers enqueue in each loop iteration, and are answered at once
+        self._unbatched_tasks: set[str] = set()
+        self._batcher = Batcher(self._submit_for)
+        self._immediate_answer: Answer | None = None  # a reply that arrived before `submit` returned
+        self._last_ref = 0
+        self._current_ref = 0
+        self._calls_since_yield = 0
+        self.mailbox = Mailbox(self._handle_thread_calls, not_running_error)
 
     def open(self) -> None:
         """Start accepting calls on the running loop."""
@@ -68,23 +68,23 @@ class Callers:
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Exclude unique tasks from batching: a batch's `NOT_ACCEPTED` answer lacks the id that each job got."""
-        self._apart = {spec.name for spec in specs if spec.unique is not None}
+        self._unbatched_tasks = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
         """Stop accepting calls. The driver must call `fail_pending` afterwards."""
         self._running = False
 
-    def refuse_all(self) -> None:
+    def fail_pending(self) -> None:
         """Fail all unanswered calls with `NotRunning`."""
-        for future in (*self._futures.values(), *self._together.take()):
-            fail(future, self._not_running())
+        for future in (*self._futures.values(), *self._batcher.take()):
+            fail_waiter(future, self._not_running_error())
         self._futures.clear()
         self.mailbox.close()
 
     @property
-    def needs_turn(self) -> bool:
+    def has_batches(self) -> bool:
         """Whether batches are waiting for `on_loop_iteration`."""
-        return bool(self._together.batches)
+        return bool(self._batcher.batches)
 
     async def ask(self, call: Call) -> Answer:
         """Submit a call to the engine and return its answer. Use this only on the driver's loop.
@@ -93,59 +93,63 @@ class Callers:
             NotRunning: The node has stopped, or stops before it answers.
         """
         if not self._running:
-            raise self._not_running()
+            raise self._not_running_error()
         jobs_count = 0
         if type(call) is Enqueue:
-            if (self._accepting or self._is_crowded) and (alike := likeness(call, self._apart)) is not None:
+            if (self._uncommitted_count or self._has_many_callers) and (
+                key := batch_key(call, self._unbatched_tasks)
+            ) is not None:
                 future: asyncio.Future[Answer] = self._loop.create_future()
-                if self._together.join(alike, call, future, in_order=not self._accepting):
+                if self._batcher.add(key, call, future, in_order=not self._uncommitted_count):
                     self._wake()
                 return await future
             jobs_count = len(call.jobs)
-        if self._together.batches:
-            self._put_together()
-        self._ref = self._calling = ref = self._ref + 1
+        if self._batcher.batches:
+            self._flush_batches()
+        self._last_ref = self._current_ref = ref = self._last_ref + 1
         try:
-            self._put(ref, call)
+            self._submit(ref, call)
         finally:
-            answer, self._answer, self._calling = self._answer, None, 0
+            answer, self._immediate_answer, self._current_ref = self._immediate_answer, None, 0
         if answer is None:
             future = self._futures[ref] = self._loop.create_future()
-            self._accepting += jobs_count > 0
+            self._uncommitted_count += jobs_count > 0
             try:
                 return await future
             finally:
-                self._accepting -= jobs_count > 0
+                self._uncommitted_count -= jobs_count > 0
                 if ref in self._futures:
                     self._forget(ref)
-        self._calls_since_turn += jobs_count or 1
-        if self._calls_since_turn > CALLS_PER_TURN:
+        self._calls_since_yield += jobs_count or 1
+        if self._calls_since_yield > CALLS_PER_ITERATION:
             # Do not let one caller starve the loop. Other callers would have to yield too, so batch their enqueues from
             # now on, for as long as the batches have several jobs each.
-            self._is_crowded |= jobs_count == 1
+            self._has_many_callers |= jobs_count == 1
             await asyncio.sleep(0)
         return answer
 
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
         """Submit a call after all earlier calls, and return its future. The call is never abandoned."""
-        self._put_together()
+        self._flush_batches()
         future: asyncio.Future[Answer] = self._loop.create_future()
-        self._put_for(call, future)
+        self._submit_for(call, future)
         return future
 
-    def on_turn(self) -> None:
+    def on_loop_iteration(self) -> None:
         """Submit the batches of the finished loop iteration. This is never called from within `submit`."""
-        self._calls_since_turn = 0
-        self._is_crowded = False
-        if batches := self._together.batches:
-            self._put_together()
-            is_answered = self._ref not in self._futures
-            self._is_crowded = is_answered and sum([len(it.call.jobs) for it in batches]) >= 2 * len(batches)
+        self._calls_since_yield = 0
+        self._has_many_callers = False
+        if batches := self._batcher.batches:
+            self._flush_batches()
+            is_answered = self._last_ref not in self._futures
+            self._has_many_callers = is_answered and sum([len(batch.call.jobs) for batch in batches]) >= 2 * len(
+                batches
+            )
 
     def on_reply(self, reply: Reply) -> None:
         """Deliver the engine's reply to its caller."""
-        if reply.ref == self._calling:
-            self._answer = reply.answer
+        if reply.ref == self._current_ref:
+            self._immediate_answer = reply.answer
             return
         future = self._futures.pop(reply.ref, None)
         if future is not None and not future.done():
@@ -154,46 +158,46 @@ class Callers:
     def _forget(self, ref: int) -> None:
         """Drop a call whose caller has stopped waiting."""
         if self._futures.pop(ref, None) is not None and self._running:
-            self._give_up(ref)
+            self._abandon(ref)
 
-    def _take_letters(self, letters: list[Letter]) -> None:
-        for waiter in self._merged(letters):
+    def _handle_thread_calls(self, thread_calls: list[ThreadCall]) -> None:
+        for waiter in self._merge_enqueues(thread_calls):
             try:
                 if not self._running:
-                    raise self._not_running()
-                if self._together.batches:
-                    self._put_together()
-                ref = self._put_for(waiter.call, waiter)
+                    raise self._not_running_error()
+                if self._batcher.batches:
+                    self._flush_batches()
+                ref = self._submit_for(waiter.call, waiter)
             except Exception as error:  # raised in the caller's thread instead
-                fail(waiter, error)
+                fail_waiter(waiter, error)
             else:
-                if ref in self._futures and isinstance(waiter, Letter):
-                    waiter.when_cancelled(self._loop, partial(self._forget, ref))
+                if ref in self._futures and isinstance(waiter, ThreadCall):
+                    waiter.on_cancel(self._loop, partial(self._forget, ref))
 
-    def _merged(self, letters: list[Letter]) -> list[Letter | Batch]:
+    def _merge_enqueues(self, thread_calls: list[ThreadCall]) -> list[ThreadCall | EnqueueBatch]:
         """Return the calls, with each run of consecutive, compatible enqueues replaced by one batch.
 
         Only consecutive calls are merged, because a thread that does not wait for each answer relies on their order.
         """
-        merged: list[Letter | Batch] = []
-        batch: Batch | None = None
-        before: Hashable = None
-        for letter in letters:
-            call = letter.call
-            if type(call) is not Enqueue or (alike := likeness(call, self._apart)) is None:
+        merged: list[ThreadCall | EnqueueBatch] = []
+        batch: EnqueueBatch | None = None
+        previous_key: Hashable = None
+        for thread_call in thread_calls:
+            call = thread_call.call
+            if type(call) is not Enqueue or (key := batch_key(call, self._unbatched_tasks)) is None:
                 batch = None
-                merged.append(letter)
-            elif batch is None or alike != before or not batch.join(call, letter):
-                batch, before = Batch(call, letter, self._put_for), alike
+                merged.append(thread_call)
+            elif batch is None or key != previous_key or not batch.try_add(call, thread_call):
+                batch, previous_key = EnqueueBatch(call, thread_call, self._submit_for), key
                 merged.append(batch)
         return merged
 
-    def _put_for(self, call: Call, waiter: Waiter | Batch) -> int:
-        self._ref = ref = self._ref + 1
+    def _submit_for(self, call: Call, waiter: Waiter | EnqueueBatch) -> int:
+        self._last_ref = ref = self._last_ref + 1
         self._futures[ref] = waiter
-        self._put(ref, call)
+        self._submit(ref, call)
         return ref
 
-    def _put_together(self) -> None:
-        for batch in self._together.take():
-            self._put_for(batch.call, batch)
+    def _flush_batches(self) -> None:
+        for batch in self._batcher.take():
+            self._submit_for(batch.call, batch)

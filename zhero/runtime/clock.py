@@ -16,13 +16,13 @@ from collections.abc import Callable
 from functools import partial
 
 NS_PER_MS = 1_000_000
-READING_MAX_NS = 1_000_000
+READ_GAP_MAX_NS = 1_000_000
 """Longest gap between the readings of two clocks for which they can still be compared."""
 ROUNDING_NS = 1_000
 """Margin added to a duration before conversion to float seconds. It exceeds the rounding error for ten years."""
 
 
-def _steady() -> Callable[[], int]:
+def _select_steady_clock() -> Callable[[], int]:
     if sys.platform == "linux":
         return partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
     if sys.platform == "darwin":
@@ -30,7 +30,7 @@ def _steady() -> Callable[[], int]:
     return time.monotonic_ns
 
 
-since_boot_ns = _steady()
+since_boot_ns = _select_steady_clock()
 """A function that returns monotonic nanoseconds, including time spent in suspend if the system supports that."""
 
 
@@ -49,13 +49,13 @@ class Clock:
         self,
         wall_ns: Callable[[], int] = time.time_ns,
         steady_ns: Callable[[], int] = since_boot_ns,
-        begins_ms: int | None = None,
+        start_at_ms: int | None = None,
     ) -> None:
         self._wall_ns = wall_ns
         self._steady_ns = steady_ns
         self._last_ms = 0
         wall = wall_ns()
-        self._skipped_ns = 0 if begins_ms is None else begins_ms * NS_PER_MS - wall
+        self._skipped_ns = 0 if start_at_ms is None else start_at_ms * NS_PER_MS - wall
         self._origin_ns = wall + self._skipped_ns - steady_ns()
 
     def now_ms(self) -> int:
@@ -71,14 +71,14 @@ class Clock:
         self._origin_ns += ms * NS_PER_MS
         self._skipped_ns += ms * NS_PER_MS
 
-    def ahead_ms(self) -> int | None:
+    def wall_offset_ms(self) -> int | None:
         """Return the wall clock minus `now_ms`, or None if the two could not be read close enough together.
 
         The offset is 0 until the wall clock is set. Skipped time counts for both clocks.
         """
         before_ns = self._steady_ns()
         wall_ns = self._wall_ns()
-        if self._steady_ns() - before_ns > READING_MAX_NS:
+        if self._steady_ns() - before_ns > READ_GAP_MAX_NS:
             return None
         return (wall_ns + self._skipped_ns - self._origin_ns - before_ns) // NS_PER_MS
 
@@ -88,5 +88,5 @@ class Clock:
 
     def seconds_until(self, at_ms: int) -> float:
         """Return how long to sleep until `now_ms() >= at_ms`. It is never too short, and at most 1 us too long."""
-        left_ns = at_ms * NS_PER_MS - (self._origin_ns + self._steady_ns())
-        return (left_ns + ROUNDING_NS) / 1e9 if left_ns > 0 else 0.0
+        remaining_ns = at_ms * NS_PER_MS - (self._origin_ns + self._steady_ns())
+        return (remaining_ns + ROUNDING_NS) / 1e9 if remaining_ns > 0 else 0.0

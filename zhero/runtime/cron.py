@@ -30,11 +30,11 @@ _NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_LACKS = "cron needs a package that is not installed: pip install cronsim tzdata"
-_LACKS_ZONES = "this system has no time zone data: pip install tzdata"
+_CRONSIM_MISSING = "cron needs a package that is not installed: pip install cronsim tzdata"
+_TZDATA_MISSING = "this system has no time zone data: pip install tzdata"
 
 
-def expression(value: object) -> str:
+def parse_expression(value: object) -> str:
     """Validate and normalize a cron expression: five fields, or a nickname such as `@daily`.
 
     Raises:
@@ -52,16 +52,16 @@ def expression(value: object) -> str:
     elif len(fields) != 5:
         hint = ", without seconds; for intervals under a minute, use frequency" if len(fields) == 6 else ""
         raise ValueError(f"give five fields (minute, hour, day of month, month, day of week){hint}")
-    text = " ".join(fields)
+    normalized = " ".join(fields)
     try:
-        if following(f"{text} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
+        if next_occurrence_ms(f"{normalized} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
             raise ValueError("this expression never matches any date")
     except TaskInvalid as error:
         raise ValueError(str(error)) from None
-    return text
+    return normalized
 
 
-def zone_name(value: object) -> str:
+def parse_zone(value: object) -> str:
     """Return the name of a time zone, given as a name or as a `ZoneInfo`.
 
     Raises:
@@ -73,19 +73,19 @@ def zone_name(value: object) -> str:
     if not isinstance(name, str) or not name:
         raise ValueError('give the name of a time zone, such as "Europe/Berlin"')
     try:
-        zone_of(name)
+        load_zone(name)
     except TaskInvalid:
-        known = {it.lower(): it for it in available_timezones()}
+        known = {zone.lower(): zone for zone in available_timezones()}
         if not known:
-            raise ValueError(_LACKS_ZONES) from None
-        near = closest_match(name.lower(), known)
-        hint = f"; did you mean {known[near]!r}?" if near else '; use a name such as "Europe/Berlin"'
+            raise ValueError(_TZDATA_MISSING) from None
+        suggestion = closest_match(name.lower(), known)
+        hint = f"; did you mean {known[suggestion]!r}?" if suggestion else '; use a name such as "Europe/Berlin"'
         raise ValueError(f"unknown time zone{hint}") from None
     return name
 
 
 @lru_cache(maxsize=1024)
-def zone_of(name: str) -> tzinfo:
+def load_zone(name: str) -> tzinfo:
     """Return the time zone with this name.
 
     Raises:
@@ -101,25 +101,25 @@ def zone_of(name: str) -> tzinfo:
     raise TaskInvalid(f"time zone {name} is not available on this system; if the name is right, pip install tzdata")
 
 
-def parted(text: str) -> tuple[str, str]:
+def split_zone(text: str) -> tuple[str, str]:
     """Split a cron text into its expression and its time zone name."""
-    expression, _, zone = text.rpartition(" ")
-    return expression, zone
+    fields, _, zone = text.rpartition(" ")
+    return fields, zone
 
 
-def in_zone(instant_ms: int, name: str) -> datetime:
+def in_zone(timestamp_ms: int, name: str) -> datetime:
     """Convert milliseconds since the epoch to a datetime in the named time zone."""
-    return (_EPOCH + instant_ms * _MS).astimezone(zone_of(name))
+    return (_EPOCH + timestamp_ms * _MS).astimezone(load_zone(name))
 
 
-def shown(instant_ms: int, zone: str = "UTC") -> str:
+def format_timestamp(timestamp_ms: int, zone: str = "UTC") -> str:
     """Format milliseconds since the epoch as ISO 8601 in the given time zone, to the minute."""
-    return in_zone(instant_ms, zone).isoformat(timespec="minutes")
+    return in_zone(timestamp_ms, zone).isoformat(timespec="minutes")
 
 
-def in_words(text: str) -> str:
+def describe(text: str) -> str:
     """Describe a cron text in English, without its zone. Return the bare expression if cronsim is not installed."""
-    fields = parted(text)[0]
+    fields = split_zone(text)[0]
     try:
         from cronsim.explain import explain
     except ModuleNotFoundError:
@@ -128,32 +128,32 @@ def in_words(text: str) -> str:
     return words[0].lower() + words[1:]
 
 
-def _said(fault: str) -> str:
+def _add_hint(message: str) -> str:
     """Add a hint about the most common mistake to an error message from cronsim."""
-    if fault.endswith("day-of-week"):
-        return f"{fault}: use 0-7 or sun-sat; ranges must ascend, so write sat,sun for the weekend"
-    if fault.endswith("day-of-month"):
-        return f"{fault}: use 1-31, and a day that exists in the given months"
-    return fault
+    if message.endswith("day-of-week"):
+        return f"{message}: use 0-7 or sun-sat; ranges must ascend, so write sat,sun for the weekend"
+    if message.endswith("day-of-month"):
+        return f"{message}: use 1-31, and a day that exists in the given months"
+    return message
 
 
-def following(text: str, after_ms: int) -> int | None:
+def next_occurrence_ms(text: str, after_ms: int) -> int | None:
     """Return the first occurrence after `after_ms`, in ms since the epoch, or None if there is none in 50 years.
 
     Raises:
         TaskInvalid: The expression is invalid, or cronsim or the time zone is not installed.
     """
-    fields, name = parted(text)
+    fields, name = split_zone(text)
     fields = _NICKNAMES.get(fields, fields)
-    zone, after = zone_of(name), _EPOCH + after_ms * _MS
+    zone, after = load_zone(name), _EPOCH + after_ms * _MS
     if any(field.startswith("*") for field in fields.split()[:2]):
-        found = _next_in_real_time(fields, zone, after)
+        match = _next_in_real_time(fields, zone, after)
     else:
-        found = _next(fields, after.astimezone(zone), after)
-    return None if found is None else (found - _EPOCH) // _MS
+        match = _next_match(fields, after.astimezone(zone), after)
+    return None if match is None else (match - _EPOCH) // _MS
 
 
-def _next(fields: str, since: datetime, after: datetime) -> datetime | None:
+def _next_match(fields: str, since: datetime, after: datetime) -> datetime | None:
     """Return cronsim's first match from `since` that is later than `after`.
 
     In an hour that repeats, cronsim's next 01:30 may be the one from the first pass, which is already over.
@@ -161,11 +161,11 @@ def _next(fields: str, since: datetime, after: datetime) -> datetime | None:
     try:
         from cronsim import CronSim, CronSimError  # imported late: only cron tasks need it
     except ModuleNotFoundError:
-        raise TaskInvalid(_LACKS) from None
+        raise TaskInvalid(_CRONSIM_MISSING) from None
     try:
-        return next((found for found in CronSim(fields, since) if found > after), None)
+        return next((match for match in CronSim(fields, since) if match > after), None)
     except CronSimError as error:
-        raise TaskInvalid(_said(str(error))) from None
+        raise TaskInvalid(_add_hint(str(error))) from None
 
 
 def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime | None:
@@ -178,14 +178,14 @@ def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime |
     while True:
         offset = offset_at.astimezone(zone).utcoffset()
         assert offset is not None
-        found = _next(fields, since.astimezone(timezone(offset)), after)
-        changed = None if found is None else _first_change(zone, offset_at, found)
-        if changed is None:
-            return found
-        since, offset_at = changed - _SECOND, changed
+        match = _next_match(fields, since.astimezone(timezone(offset)), after)
+        changed_at = None if match is None else _next_offset_change(zone, offset_at, match)
+        if changed_at is None:
+            return match
+        since, offset_at = changed_at - _SECOND, changed_at
 
 
-def _first_change(zone: tzinfo, since: datetime, until: datetime) -> datetime | None:
+def _next_offset_change(zone: tzinfo, since: datetime, until: datetime) -> datetime | None:
     """Return the first change of the zone's UTC offset between `since` and `until`, or None if there is none."""
     offset, before = since.astimezone(zone).utcoffset(), since
     while before < until:

@@ -63,7 +63,7 @@ from .clock import Clock
 from .execution.caller_thread import CallerThread
 from .execution.executor import Executor
 from .execution.handlers import Handler
-from .log_limit import Telling
+from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
 from .network.heart import Heart, Pulse
 from .network.network import Network, Site
@@ -71,30 +71,30 @@ from .network.network import Network, Site
 if TYPE_CHECKING:
     from .journal.journal import Journal
 
-SHOW_EVERY_MS = 20
+SNAPSHOT_INTERVAL_MS = 20
 """Minimum time between the snapshots that are passed to the heartbeat thread."""
 
 LATE_MS = 50
 """Lateness of a deadline at which waiting heartbeats are read first, so that a busy loop causes no suspicion."""
-REST_MS = 1
+YIELD_MS = 1
 """Time left to the application between two steps when the engine has more work than fits into one."""
-BEATS_TURN_S = 0.2
+HEARTBEAT_STEP_DELAY_S = 0.2
 """Delay of the step after a heartbeat without effects. A deadline that it moved closer can be late by this much.
 
 Each step wakes the process again, and on an idle node in a large cluster that costs more than the step itself.
 """
 
-WALL_EVERY_S = 10.0
+WALL_CHECK_INTERVAL_S = 10.0
 """Time between checks for a change of the wall clock, when no deadline triggers one earlier."""
-WALL_STEP_MS = 3
+WALL_STEP_MIN_MS = 3
 """Smallest wall clock change that is passed to the engine. Cron occurrences are due with a larger margin."""
 
-FromClient = Enqueue | PauseJobs
+CallWithParams = Enqueue | PauseJobs
 """The calls that carry arguments, which must be validated when they come from another process."""
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class DriverSetup:
     """The configuration and callbacks of a `Driver`.
 
     Attributes:
@@ -107,22 +107,22 @@ class Setup:
         clock: The clock to use, or None for one that starts at the current wall time.
     """
 
-    site: Site
+    network_config: Site
     workers: int
     limits: Limits
     profile: Profile
     stuck_after_ms: int
     node: Any
-    boundary: Callable[[FromClient], FromClient]
-    on_fact: Callable[[EngineEvent], None]
+    validate_client_call: Callable[[CallWithParams], CallWithParams]
+    on_event: Callable[[EngineEvent], None]
     on_failure: Callable[[], None]
-    heard: Callable[[], bool]
-    journal: Callable[[int], Journal] | None = None
+    has_job_listeners: Callable[[], bool]
+    open_journal: Callable[[int], Journal] | None = None
     is_journal_optional: bool = False
     clock: Clock | None = None
 
 
-def journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
+def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
     """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
     try:
         from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
@@ -140,27 +140,27 @@ def journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> 
 class Driver:
     """The link between one node's engine and its asyncio event loop."""
 
-    def __init__(self, setup: Setup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
+    def __init__(self, setup: DriverSetup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
         self.clock = setup.clock or Clock()
         self._setup = setup
         self._log = logger
         self.lookups = HeldLookups()
-        self._callers = Callers(self._put, self.wake, self._give_up, self._not_running)
+        self._callers = Callers(self._submit, self.wake, self._abandon, self._not_running_error)
         self.ask = self._callers.ask
         """A coroutine function that submits a call to the engine. Use it only on the driver's loop."""
         self.ask_soon = self._callers.mailbox.put
         """The thread-safe form of `ask`. It returns a future, and cancelling that future abandons the call."""
-        self._turn_handle: asyncio.Handle | None = None
+        self._step_handle: asyncio.Handle | None = None
         self._is_idle = False  # the engine has no pending calls, and no effect is being applied
-        self._beats_timer: asyncio.TimerHandle | None = None
+        self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._wall_timer: asyncio.TimerHandle | None = None
-        self._ahead_ms = 0  # wall clock minus node clock, as last passed to the engine
+        self._wall_offset_ms = 0  # wall clock minus node clock, as last passed to the engine
         self._running = False
         self._capacity = -1
-        self._shown_at_ms = 0
-        self._shown: object = None  # the part of the last snapshot whose changes are published at once
+        self._snapshot_at_ms = 0
+        self._published_state: object = None  # the part of the last snapshot whose changes are published at once
         self._rng = random.Random()
-        self._telling = Telling(logger)
+        self._event_logger = EventLogger(logger)
         self._journal: Journal | None = None
         self.before_leaving: Callable[[], None] = lambda: None
         """A hook that is called when this node is asked to leave."""
@@ -168,7 +168,7 @@ class Driver:
             setup.workers,
             handlers,
             self.wake,
-            take_turn=self._turn,
+            take_turn=self._step,
             node=setup.node,
             rng=self._rng,
             logger=logger,
@@ -186,23 +186,25 @@ class Driver:
             BindFailed: The node cannot listen on its address.
             RuntimeDirInvalid: The runtime directory cannot be used.
         """
-        setup, site = self._setup, self._setup.site
+        setup, config = self._setup, self._setup.network_config
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
-        self._alarm = Alarm(self.clock, partial(self._turn, looks=True))
-        stack.callback(self._telling.close)
-        life = Incarnation(new_id(site.cluster.id_prefix), self.clock.now_ms(), 0)
-        if setup.journal is not None:
+        self._alarm = Alarm(self.clock, partial(self._step, check_deadline=True))
+        stack.callback(self._event_logger.close)
+        incarnation = Incarnation(new_id(config.cluster.id_prefix), self.clock.now_ms(), 0)
+        if setup.open_journal is not None:
             stack.push_async_callback(self._close_journal)
             try:
-                journal = await in_thread("zhero-journal", partial(self._open_journal, setup.journal, life.boot))
+                journal = await in_thread(
+                    "zhero-journal", partial(self._open_journal, setup.open_journal, incarnation.boot)
+                )
             except (DataDirInvalid, ConfigError) as error:
                 if not setup.is_journal_optional:
                     raise
-                self._log.warning("! running without a journal node=%s: %s", site.name, error)
+                self._log.warning("! running without a journal node=%s: %s", config.name, error)
             else:
-                life = Incarnation(journal.node, journal.boot, 0)
-        self._network = Network(site, life, self, self._log, self._rng)
+                incarnation = Incarnation(journal.node, journal.boot, 0)
+        self._network = Network(config, incarnation, self, self._log, self._rng)
         member, seeds = await self._network.open(stack)
         self._engine = Engine(
             member,
@@ -213,7 +215,7 @@ class Driver:
             set_seeds=seeds,
             has_older_local_node=self._network.has_elder,
             journal=self._journal is not None,
-            calendar=cron.following,
+            calendar=cron.next_occurrence_ms,
             matches=matches,
             read_param=read_param,
             key_of=unique_key,
@@ -221,62 +223,64 @@ class Driver:
         )
         self._engine.set_duration_source(self._executor.spans)
         self._engine.set_stack_source(self._executor.stack)
-        stack.callback(self._tell_dropped)
+        stack.callback(self._log_dropped_frames)
         self._executor.open()
-        stack.callback(self._callers.refuse_all)
+        stack.callback(self._callers.fail_pending)
         stack.push_async_callback(self._executor.close)
-        pulse = Pulse(self._network.publisher, self._show, setup.stuck_after_ms, self._network.gate, setup.on_failure)
-        self._heart = Heart(self._loop, self._log, self._executor.who, pulse=pulse)
-        stack.callback(self._heart.stop)
-        self._heart.start()
-        self._engine.set_loop_lag_source(self._heart.lags_ms)
-        stack.callback(self._rest)
+        heartbeat_config = Pulse(
+            self._network.publisher, self._update_heartbeat, setup.stuck_after_ms, self._network.gate, setup.on_failure
+        )
+        self._heartbeat_thread = Heart(self._loop, self._log, self._executor.who, pulse=heartbeat_config)
+        stack.callback(self._heartbeat_thread.stop)
+        self._heartbeat_thread.start()
+        self._engine.set_loop_lag_source(self._heartbeat_thread.lags_ms)
+        stack.callback(self._stop_stepping)
         stack.callback(self._network.leave)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",
-            *(site.name, member.endpoint, self._network.cluster.name, setup.workers, len(seeds)),
+            *(config.name, member.endpoint, self._network.cluster.name, setup.workers, len(seeds)),
             "none" if self._journal is None else self._journal.folder,
         )
 
-    def visit(self) -> None:
+    def start_as_recovery_node(self) -> None:
         """Start without tasks, and announce to peers that this node is about to leave."""
         self._engine.become_recovery_node()
-        self.begin([])
+        self.start([])
 
-    def begin(self, specs: list[TaskSpec]) -> None:
+    def start(self, specs: list[TaskSpec]) -> None:
         """Start working with these tasks. Call this in the same loop iteration in which `open` returned."""
         self._running = True
         self._callers.open()
         self._network.listen()
         if self._journal is not None:
-            self._read_journal(self._journal)
+            self._recover_from_journal(self._journal)
         self.define(specs)
         self._on_wall_timer()
-        self._turn(looks=True)  # so that the engine knows the executor's capacity before the first call
+        self._step(check_deadline=True)  # so that the engine knows the executor's capacity before the first call
 
-    def _open_journal(self, open_it: Callable[[int], Journal], now_ms: int) -> Journal:
+    def _open_journal(self, open_journal: Callable[[int], Journal], now_ms: int) -> Journal:
         """Open the journal in a thread, and store it here so that it is closed even if the caller is cancelled."""
-        self._journal = journal = open_it(now_ms)
+        self._journal = journal = open_journal(now_ms)
         return journal
 
     async def _close_journal(self) -> None:
         if self._journal is not None:
             await in_thread("zhero-journal", self._journal.close)
 
-    def _read_journal(self, journal: Journal) -> None:
-        def on_loop(act: Callable[..., None]) -> Callable[..., None]:
-            def soon(*given: object) -> None:
+    def _recover_from_journal(self, journal: Journal) -> None:
+        def on_loop(callback: Callable[..., None]) -> Callable[..., None]:
+            def schedule(*args: object) -> None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(act, *given)
+                    self._loop.call_soon_threadsafe(callback, *args)
 
-            return soon
+            return schedule
 
         for text in journal.damage:
             self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
-        told = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_room)
-        journal.begin(*told, is_optional=self._setup.is_journal_optional)
-        found, journal.found = journal.found, JournalContents()
-        self._carry_out(self._engine.restore(found, self.clock.now_ms()))
+        callbacks = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_disk_space_available)
+        journal.begin(*callbacks, is_optional=self._setup.is_journal_optional)
+        contents, journal.found = journal.found, JournalContents()
+        self._apply_effects(self._engine.restore(contents, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:
         """Report a finished journal write to the engine.
@@ -284,25 +288,25 @@ class Driver:
         This schedules no step, because most writes are for jobs that already run or have no waiting caller.
         """
         if self._running:
-            now_ms, more = self.clock.now_ms(), self._turn_handle is not None
-            if not self._carry_out(self._engine.handle_persisted(ticket, now_ms, more=more)):
-                self._alarm.soon(now_ms)
+            now_ms, more = self.clock.now_ms(), self._step_handle is not None
+            if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
+                self._alarm.check_soon(now_ms)
             self._is_idle = not more
 
-    def _on_disk_fault(self, fault: DiskFault, why: str) -> None:
+    def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
         if self._running:
-            self._take_in(self._engine.handle_persist_failed(fault, why, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_persist_failed(fault, reason, self.clock.now_ms()))
 
-    def _on_room(self) -> None:
+    def _on_disk_space_available(self) -> None:
         if self._running:
-            self._take_in(self._engine.handle_disk_space(self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_disk_space(self.clock.now_ms()))
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's tasks. Running jobs keep their old code."""
-        self.listen()
+        self.update_listening()
         self._executor.renew_children()
         self._callers.define(specs)
-        self._carry_out(self._engine.set_tasks(specs, self.clock.now_ms()))
+        self._apply_effects(self._engine.set_tasks(specs, self.clock.now_ms()))
         self.wake()
 
     def leave(self, drain_s: float) -> asyncio.Future[Answer]:
@@ -317,26 +321,26 @@ class Driver:
             self._executor.finish_within(drain_s)
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
-    def _rest(self) -> None:
+    def _stop_stepping(self) -> None:
         self._running = False
         self._callers.close()
         self.lookups.pending.clear()
         self._alarm.close()
-        for handle in (self._turn_handle, self._beats_timer, self._wall_timer):
+        for handle in (self._step_handle, self._heartbeat_timer, self._wall_timer):
             if handle is not None:
                 handle.cancel()
 
-    def _tell_dropped(self) -> None:
+    def _log_dropped_frames(self) -> None:
         dropped = self._network.dropped()
         if dropped:
-            self._log.info("· dropped %s", " ".join(f"{why!r}={count}" for why, count in dropped.items()))
+            self._log.info("· dropped %s", " ".join(f"{reason!r}={count}" for reason, count in dropped.items()))
 
-    def let_go(self) -> None:
+    def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""
         self._network.gate.let_go()
 
-    def _not_running(self) -> NotRunning:
-        return NotRunning(f"node {self._setup.site.name} is not running")
+    def _not_running_error(self) -> NotRunning:
+        return NotRunning(f"node {self._setup.network_config.name} is not running")
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
@@ -345,7 +349,7 @@ class Driver:
         return self._loop
 
     @property
-    def is_here(self) -> bool:
+    def is_on_loop(self) -> bool:
         """Whether the calling code runs in the thread of the loop, and the loop is running."""
         return threading.get_ident() == self._thread and self._loop.is_running()
 
@@ -355,7 +359,7 @@ class Driver:
         return self._executor.is_in_job
 
     @property
-    def me(self) -> Incarnation:
+    def incarnation(self) -> Incarnation:
         """This node's current incarnation. Read it only on the loop."""
         return self._engine.me.incarnation
 
@@ -376,10 +380,10 @@ class Driver:
             NotRunning: The node has stopped.
         """
         if not self._running:
-            raise self._not_running()
+            raise self._not_running_error()
         return self._engine.members(self.clock.now_ms())
 
-    def _put(self, ref: int, call: Call) -> None:
+    def _submit(self, ref: int, call: Call) -> None:
         """Pass a local call to the engine.
 
         A caller that is answered at once may submit more calls before any job starts. If the caller has to wait and the
@@ -387,19 +391,19 @@ class Driver:
         """
         engine, now_ms = self._engine, self.clock.now_ms()
         if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
-            self.lookups.on_call(ref, call, partial(self._put, ref, call))
+            self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
         if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
-            if not self._carry_out(effects + engine.process_pending(now_ms)):
-                self._alarm.soon(now_ms)
+            if not self._apply_effects(effects + engine.process_pending(now_ms)):
+                self._alarm.check_soon(now_ms)
             return
         if effects:
-            self._carry_out(effects)
+            self._apply_effects(effects)
         if not (self._executor.owes_turn or (was_idle and type(call) is Enqueue and self._executor.offer_turn())):
             self.wake()
 
-    def _give_up(self, ref: int) -> None:
+    def _abandon(self, ref: int) -> None:
         self.lookups.forget(ref)
         self._engine.give_up(ref)
 
@@ -413,12 +417,15 @@ class Driver:
 
     # --- test support -------------------------------------------------------------------------------------------------
 
-    def rests_until_ms(self) -> int | None:
+    def idle_until_ms(self) -> int | None:
         """Return the node clock time at which there is work again, or None if there is work now."""
-        acts = (
-            self._turn_handle is not None or self._callers.needs_turn or self._engine.has_more or self._executor.is_busy
+        is_busy = (
+            self._step_handle is not None
+            or self._callers.has_batches
+            or self._engine.has_more
+            or self._executor.is_busy
         )
-        return None if acts else self._engine.deadline_ms() or 1 << 62
+        return None if is_busy else self._engine.deadline_ms() or 1 << 62
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in the test's own thread. See `Executor.run_threads_in`."""
@@ -428,17 +435,17 @@ class Driver:
         """Move the clock forward by `ms` milliseconds and process what has become due."""
         self.clock.skip(ms)
         self._alarm.set(None, 0)  # the timer was set before the clock jumped
-        self._turn(looks=True)
+        self._step(check_deadline=True)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
         """Schedule a step, unless one is already scheduled."""
-        if self._turn_handle is None and self._running:
-            self._turn_handle = self._loop.call_soon(self._turn)
+        if self._step_handle is None and self._running:
+            self._step_handle = self._loop.call_soon(self._step)
             self._is_idle = False
 
-    def _turn(self, *, looks: bool = False) -> None:
+    def _step(self, *, check_deadline: bool = False) -> None:
         """Pass batched calls and executor reports to the engine, and apply its effects.
 
         With `check_deadline`, also process due timeouts and set the alarm.
@@ -446,14 +453,14 @@ class Driver:
         if not self._running:  # a worker may run a step after the driver has stopped
             return
         self._is_idle = False
-        self._callers.on_turn()  # first, so that submitting the batches schedules no further step
-        self._turn_handle = None
-        self._heart.mark()
+        self._callers.on_loop_iteration()  # first, so that submitting the batches schedules no further step
+        self._step_handle = None
+        self._heartbeat_thread.mark()
         engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
         effects: list[Effect] = []
         has_reports = bool(executor.started or executor.finished)
         if executor.started:
-            self.listen()
+            self.update_listening()
             effects += engine.handle_started(executor.take_started(), now_ms, more=True)
         if executor.has_progress:
             effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
@@ -464,52 +471,56 @@ class Driver:
             self._capacity = capacity
             effects += engine.set_capacity(capacity, now_ms, executor.ahead(), executor.waiting_count, more=True)
         self._is_idle = True
-        begins = engine.has_more and self._carry_out(effects + engine.process_pending(now_ms))
-        if looks:
-            self._look_ahead()
-        elif has_reports or not begins:  # the check was left to this step, and every later step may start a job too
-            self._alarm.soon(now_ms)
+        starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
+        if check_deadline:
+            self._check_deadline()
+        elif has_reports or not starts_job:  # the check was left to this step, and every later step may start a job too
+            self._alarm.check_soon(now_ms)
 
-    def _look_ahead(self) -> None:
+    def _check_deadline(self) -> None:
         """Process due timeouts, set the alarm for the next deadline, and refresh the heartbeat snapshot."""
         engine, now_ms = self._engine, self.clock.now_ms()
         if engine.has_more:
-            self._carry_out(engine.process_pending(now_ms))
+            self._apply_effects(engine.process_pending(now_ms))
         deadline_ms = engine.deadline_ms()
         if deadline_ms is not None and deadline_ms <= now_ms:
             if deadline_ms + LATE_MS <= now_ms:
                 self._network.catch_up()
-            self._follow_wall(now_ms)
-            self._carry_out(engine.tick(now_ms))
+            self._sync_wall_clock(now_ms)
+            self._apply_effects(engine.tick(now_ms))
             deadline_ms = engine.deadline_ms()
             if deadline_ms is not None and deadline_ms <= now_ms:
-                deadline_ms = now_ms + REST_MS
+                deadline_ms = now_ms + YIELD_MS
         self._alarm.set(deadline_ms, now_ms)
-        if now_ms - self._shown_at_ms >= SHOW_EVERY_MS:
-            self._show()
+        if now_ms - self._snapshot_at_ms >= SNAPSHOT_INTERVAL_MS:
+            self._update_heartbeat()
 
     def _on_wall_timer(self) -> None:
-        self._follow_wall(self.clock.now_ms())
-        self._wall_timer = self._loop.call_later(WALL_EVERY_S, self._on_wall_timer)
+        self._sync_wall_clock(self.clock.now_ms())
+        self._wall_timer = self._loop.call_later(WALL_CHECK_INTERVAL_S, self._on_wall_timer)
 
-    def _follow_wall(self, now_ms: int) -> None:
+    def _sync_wall_clock(self, now_ms: int) -> None:
         """Notify the engine if the wall clock has been set, so that cron tasks follow it."""
-        ahead_ms = self.clock.ahead_ms()
-        if ahead_ms is not None and abs(ahead_ms - self._ahead_ms) >= WALL_STEP_MS:
-            self._ahead_ms = ahead_ms
-            self._take_in(self._engine.set_wall_clock_offset(ahead_ms, now_ms))
+        wall_offset_ms = self.clock.wall_offset_ms()
+        if wall_offset_ms is not None and abs(wall_offset_ms - self._wall_offset_ms) >= WALL_STEP_MIN_MS:
+            self._wall_offset_ms = wall_offset_ms
+            self._apply_and_wake(self._engine.set_wall_clock_offset(wall_offset_ms, now_ms))
 
-    def _show(self) -> None:
+    def _update_heartbeat(self) -> None:
         """Pass a new snapshot of this node's state to the heartbeat thread."""
-        self._shown_at_ms = now_ms = self.clock.now_ms()
+        self._snapshot_at_ms = now_ms = self.clock.now_ms()
         self._engine.set_drop_counts(self._network.dropped())
         snapshot = self._engine.make_heartbeat(now_ms)
-        told = (
+        state = (
             snapshot.sender,
-            [(it.join_number, it.tasks_hash) for it in snapshot.messages if isinstance(it, Heartbeat)],
+            [
+                (heartbeat.join_number, heartbeat.tasks_hash)
+                for heartbeat in snapshot.messages
+                if isinstance(heartbeat, Heartbeat)
+            ],
         )
-        self._heart.show(snapshot, self._engine.heartbeat_ms, news=told != self._shown)
-        self._shown = told
+        self._heartbeat_thread.show(snapshot, self._engine.heartbeat_ms, news=state != self._published_state)
+        self._published_state = state
 
     # --- network events -----------------------------------------------------------------------------------------------
 
@@ -522,49 +533,53 @@ class Driver:
             return
         if frame.messages and any(isinstance(message, ClientRequest | AbandonRequest) for message in frame.messages):
             self._track_lookups(frame)
-            frame = self._checked(frame)
+            frame = self._validate_requests(frame)
         now_ms = self.clock.now_ms()
         effects = self._engine.receive(frame, now_ms, more=more)
         self._is_idle = True
-        begins = self._carry_out(effects)
+        starts_job = self._apply_effects(effects)
         if more:
             self.wake()
         elif effects or frame.to is not None:
-            if not begins:
-                self._alarm.soon(now_ms)
-        elif self._beats_timer is None:  # a heartbeat without effects shares one delayed step with later ones
-            self._beats_timer = self._loop.call_later(BEATS_TURN_S, self._after_beats)
+            if not starts_job:
+                self._alarm.check_soon(now_ms)
+        elif self._heartbeat_timer is None:  # a heartbeat without effects shares one delayed step with later ones
+            self._heartbeat_timer = self._loop.call_later(HEARTBEAT_STEP_DELAY_S, self._on_heartbeat_timer)
 
-    def _after_beats(self) -> None:
-        self._beats_timer = None
-        self._turn(looks=True)
+    def _on_heartbeat_timer(self) -> None:
+        self._heartbeat_timer = None
+        self._step(check_deadline=True)
 
     def peer_lost(self, life: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
         if self._running:
-            self._take_in(self._engine.handle_connection_lost(life, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_connection_lost(life, self.clock.now_ms()))
 
     def probed(self, life: Incarnation, found: ProbeResult) -> None:
         """Handle the result of a connection probe of a peer's endpoint."""
         if self._running:
-            self._take_in(self._engine.handle_probe_result(life, found, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_probe_result(life, found, self.clock.now_ms()))
 
     def seeds(self, endpoints: list[str]) -> None:
         """Pass the current seed endpoints to the engine."""
         if self._running:
-            self._take_in(self._engine.set_seeds(endpoints, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.set_seeds(endpoints, self.clock.now_ms()))
 
     def rejected(self, endpoint: str, why: str) -> None:
         """Log that the node at `endpoint` has rejected this node."""
-        self._telling.warn(f"! rejected by peer endpoint={endpoint} cluster={self._network.cluster.name}: {why}")
+        self._event_logger.warn(f"! rejected by peer endpoint={endpoint} cluster={self._network.cluster.name}: {why}")
 
     def known(self) -> set[tuple[NodeId, int]]:
         """Return the node id and boot time of each member that is alive or suspected."""
-        lives = [it.member.incarnation for it in self.members() if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
-        return {(life.node, life.boot) for life in lives}
+        incarnations = [
+            status.member.incarnation
+            for status in self.members()
+            if status.state in (MemberState.ALIVE, MemberState.SUSPECT)
+        ]
+        return {(incarnation.node, incarnation.boot) for incarnation in incarnations}
 
-    def _take_in(self, effects: list[Effect]) -> None:
-        self._carry_out(effects)
+    def _apply_and_wake(self, effects: list[Effect]) -> None:
+        self._apply_effects(effects)
         self.wake()
 
     def _track_lookups(self, frame: Frame) -> None:
@@ -577,33 +592,35 @@ class Driver:
 
     def _without_held_answers(self, send: Send) -> Send:
         frame = send.frame
-        kept = [
-            it
-            for it in frame.messages
-            if not (isinstance(it, ClientResponse) and self.lookups.holds((frame.to, it.ref), it.answer))
+        remaining = [
+            message
+            for message in frame.messages
+            if not (isinstance(message, ClientResponse) and self.lookups.holds((frame.to, message.ref), message.answer))
         ]
-        return send if len(kept) == len(frame.messages) else replace(send, frame=replace(frame, messages=kept))
+        return (
+            send if len(remaining) == len(frame.messages) else replace(send, frame=replace(frame, messages=remaining))
+        )
 
-    def _checked(self, frame: Frame) -> Frame:
+    def _validate_requests(self, frame: Frame) -> Frame:
         """Return the frame without requests that have invalid arguments, and send a refusal for each of those."""
-        kept: list[Message] = []
+        accepted: list[Message] = []
         for message in frame.messages:
-            if not isinstance(message, ClientRequest) or not isinstance(message.call, FromClient):
-                kept.append(message)
+            if not isinstance(message, ClientRequest) or not isinstance(message.call, CallWithParams):
+                accepted.append(message)
                 continue
             try:
-                kept.append(replace(message, call=self._setup.boundary(message.call)))
+                accepted.append(replace(message, call=self._setup.validate_client_call(message.call)))
             except ParamsInvalid as error:
                 if isinstance(message.call, Enqueue) and self._engine.is_for_other_code(message.call):
-                    kept.append(message)  # in a deploy, the client can be newer than this node
+                    accepted.append(message)  # in a deploy, the client can be newer than this node
                     continue
                 response = ClientResponse(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
-                self._network.carry_out(Send(frame.sender, Frame(self.me, frame.sender, [response])))
-        return replace(frame, messages=kept)
+                self._network.carry_out(Send(frame.sender, Frame(self.incarnation, frame.sender, [response])))
+        return replace(frame, messages=accepted)
 
-    def _carry_out(self, effects: list[Effect]) -> bool:
+    def _apply_effects(self, effects: list[Effect]) -> bool:
         """Apply the engine's effects in order. Return whether a job starts now, in which case a step will follow."""
-        begins = False
+        starts_job = False
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:
             match effect:
@@ -616,25 +633,25 @@ class Driver:
                     if type(effect.answer) is LeaveResult:
                         self._executor.begin_no_more()  # now, because the caller of `leave` resumes only later
                 case Start():
-                    begins |= self._executor.submit(effect.runs)
+                    starts_job |= self._executor.submit(effect.runs)
                 case Persist():
                     if self._journal is not None:
                         self._journal.append(effect)
                 case Emit():
-                    self._tell(effect.event)
+                    self._emit(effect.event)
                 case Stop():
                     stop = self._executor.interrupt if effect.requeue else self._executor.cancel
                     if not stop(effect.job):
-                        self._carry_out(self._engine.handle_cannot_stop(effect.job, self.clock.now_ms()))
+                        self._apply_effects(self._engine.handle_cannot_stop(effect.job, self.clock.now_ms()))
                 case _:
                     self._network.carry_out(effect)
-        self._is_idle = was_idle and self._turn_handle is None
-        return begins
+        self._is_idle = was_idle and self._step_handle is None
+        return starts_job
 
-    def _tell(self, fact: EngineEvent) -> None:
-        self._telling.tell(fact)
-        self._setup.on_fact(fact)
+    def _emit(self, event: EngineEvent) -> None:
+        self._event_logger.log(event)
+        self._setup.on_event(event)
 
-    def listen(self) -> None:
+    def update_listening(self) -> None:
         """Let the engine emit routine job events only if the log or a listener would use them."""
-        self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.heard()
+        self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.has_job_listeners()

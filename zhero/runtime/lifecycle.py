@@ -46,15 +46,15 @@ from .driver import Driver
 
 T = TypeVar("T")
 
-LOOK_S = 1.0
+LOOP_CHECK_INTERVAL_S = 1.0
 """How often a thread that waits for the node checks whether the node's loop has been closed."""
 JOIN_MAX_S = 5.0
 """How long `stop` waits for the thread of a closed node. Threads left behind by jobs can keep it alive."""
-SAY_AFTER_S = 2.0
+EXIT_NOTICE_AFTER_S = 2.0
 """Time after which a drain at program exit logs why the process is still running."""
 
 
-class State(Enum):
+class NodeState(Enum):
     """The phase of a node's lifecycle. The values are public as `Node.state`."""
 
     NEW = "new"
@@ -66,20 +66,20 @@ class State(Enum):
     FORKED = "forked"
 
 
-STEPS: dict[State, tuple[State, ...]] = {
-    State.NEW: (State.STARTING,),
-    State.STARTING: (State.RUNNING, State.NEW, State.FORKED),
-    State.RUNNING: (State.DRAINING, State.CLOSING, State.FORKED),
-    State.DRAINING: (State.CLOSING, State.FORKED),
-    State.CLOSING: (State.CLOSED, State.FORKED),
-    State.CLOSED: (),
-    State.FORKED: (),
+TRANSITIONS: dict[NodeState, tuple[NodeState, ...]] = {
+    NodeState.NEW: (NodeState.STARTING,),
+    NodeState.STARTING: (NodeState.RUNNING, NodeState.NEW, NodeState.FORKED),
+    NodeState.RUNNING: (NodeState.DRAINING, NodeState.CLOSING, NodeState.FORKED),
+    NodeState.DRAINING: (NodeState.CLOSING, NodeState.FORKED),
+    NodeState.CLOSING: (NodeState.CLOSED, NodeState.FORKED),
+    NodeState.CLOSED: (),
+    NodeState.FORKED: (),
 }
 """The allowed successors of each state. Any other transition is a bug."""
-_OVER = (State.DRAINING, State.CLOSING, State.CLOSED, State.FORKED)
+_PAST_RUNNING = (NodeState.DRAINING, NodeState.CLOSING, NodeState.CLOSED, NodeState.FORKED)
 
 
-class GivenUp(NotRunning):
+class StartAborted(NotRunning):
     """The caller that began the start was cancelled. Another caller may start the node again."""
 
 
@@ -101,7 +101,7 @@ class Lifecycle:
         on_fork: Callable[[], None],
     ) -> None:
         self.name = name
-        self.state = State.NEW
+        self.state = NodeState.NEW
         self.failure: str | None = None
         """The reason why the node stopped by itself, or None."""
         self._drain_s = drain_s
@@ -109,43 +109,43 @@ class Lifecycle:
         self._on_fork = on_fork
         self._log = LOG
         self._lock = threading.RLock()  # reentrant: a signal handler may call in while its thread holds it
-        self._new()
+        self._reset()
 
-    def _new(self) -> None:
+    def _reset(self) -> None:
         self._opened: Future[None] = Future()
-        self._ended: Future[int] = Future()
+        self._closed: Future[int] = Future()
         self._opened.set_running_or_notify_cancel()  # so that a cancelled waiter cannot cancel these futures
-        self._ended.set_running_or_notify_cancel()
+        self._closed.set_running_or_notify_cancel()
         self._stack = AsyncExitStack()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._pid = self._ident = 0  # the process and thread that run the loop
+        self._pid = self._thread_id = 0  # the process and thread that run the loop
         self._thread: threading.Thread | None = None  # set if the node has its own thread
         # set otherwise, because a loop holds only weak references to tasks
         self._task: asyncio.Task[None] | None = None
         self._driver: Driver | None = None
-        self._asked = asyncio.Event()
-        self._until = math.inf  # finite once a stop has been requested
+        self._stop_requested = asyncio.Event()
+        self._drain_deadline = math.inf  # finite once a stop has been requested
 
-    def _step(self, to: State) -> None:
-        if to not in STEPS[self.state]:
-            raise Bug(f"node {self.name}: invalid state transition from {self.state.value} to {to.value}")
-        self.state = to
+    def _transition(self, new_state: NodeState) -> None:
+        if new_state not in TRANSITIONS[self.state]:
+            raise Bug(f"node {self.name}: invalid state transition from {self.state.value} to {new_state.value}")
+        self.state = new_state
 
-    def refusal(self) -> NotRunning:
+    def state_error(self) -> NotRunning:
         """Return the error that explains why the node cannot be used or started in its current state."""
-        match State.FORKED if self.is_forked else self.state:
-            case State.NEW | State.STARTING:
-                why = "has not been started: use `async with node:` or node.start()"
-            case State.FORKED:
-                why = (
+        match NodeState.FORKED if self.is_forked else self.state:
+            case NodeState.NEW | NodeState.STARTING:
+                reason = "has not been started: use `async with node:` or node.start()"
+            case NodeState.FORKED:
+                reason = (
                     "was started before this process was forked (gunicorn --preload?) and runs only in the parent: "
                     "create and start a node in each worker, after the fork"
                 )
-            case State.RUNNING:
-                why = "is already running"
+            case NodeState.RUNNING:
+                reason = "is already running"
             case _:
-                why = "has stopped and cannot be restarted: create a new node"
-        return NotRunning(f"node {self.name} {why}")
+                reason = "has stopped and cannot be restarted: create a new node"
+        return NotRunning(f"node {self.name} {reason}")
 
     @property
     def is_forked(self) -> bool:
@@ -160,11 +160,11 @@ class Lifecycle:
         Raises:
             NotRunning: The node has already been started.
         """
-        if not self._begin():
-            raise self.refusal()
+        if not self._claim_start():
+            raise self.state_error()
         opened = self._opened
-        task = self._task = asyncio.get_running_loop().create_task(self._live(opened), name="zhero-node")
-        task.add_done_callback(lambda _: self._fail(opened))  # a task that is cancelled at once never runs `_run`
+        task = self._task = asyncio.get_running_loop().create_task(self._run(opened), name="zhero-node")
+        task.add_done_callback(lambda _: self._fail_start(opened))  # a task that is cancelled at once never runs `_run`
         try:
             await _result_of(opened)
         except asyncio.CancelledError:
@@ -179,20 +179,20 @@ class Lifecycle:
             NotRunning: The node is stopping or has stopped, or waiting would block the loop on which it is starting.
         """
         while True:
-            is_mine = self._begin()
+            is_starter = self._claim_start()
             opened = self._opened
-            if is_mine:
+            if is_starter:
                 try:
-                    self._begin_thread("zhero-node", partial(self._live_in_thread, opened))
+                    self._start_thread("zhero-node", partial(self._run_in_thread, opened))
                 except RuntimeError as error:  # no more threads can be started
-                    self._fail(opened, error)
-            elif self.state in _OVER or (self.is_here and not opened.done()):
-                raise self.refusal()
+                    self._fail_start(opened, error)
+            elif self.state in _PAST_RUNNING or (self.is_on_loop and not opened.done()):
+                raise self.state_error()
             try:
                 self._wait(opened)
                 return
-            except GivenUp:
-                if is_mine:
+            except StartAborted:
+                if is_starter:
                     raise
             except Exception:
                 raise
@@ -200,41 +200,41 @@ class Lifecycle:
                 self.stop_within(0)
                 raise
 
-    def _begin(self) -> bool:
+    def _claim_start(self) -> bool:
         """Move from NEW to STARTING. Return whether this caller did so, and must therefore start the node."""
         program_exit.register(self)  # first, so that a forked child replaces the lock even if it is held
         with self._lock:
-            if self.state is State.NEW:
-                self._step(State.STARTING)
-                self._new()
+            if self.state is NodeState.NEW:
+                self._transition(NodeState.STARTING)
+                self._reset()
                 return True
-            if self.state in (State.CLOSED, State.FORKED):
+            if self.state in (NodeState.CLOSED, NodeState.FORKED):
                 program_exit.unregister(self)
             return False
 
-    def _live_in_thread(self, opened: Future[None]) -> None:
+    def _run_in_thread(self, opened: Future[None]) -> None:
         try:
-            asyncio.run(self._live(opened))
+            asyncio.run(self._run(opened))
         except Exception as error:
             if opened.done():
                 raise
-            self._fail(opened, error)  # the event loop could not be created
+            self._fail_start(opened, error)  # the event loop could not be created
 
-    def _fail(self, opened: Future[None], error: Exception | None = None) -> None:
+    def _fail_start(self, opened: Future[None], error: Exception | None = None) -> None:
         """Return to NEW if this start is still in progress. Everything that it opened must already be closed."""
         with self._lock:
-            if self.state is not State.STARTING or self._opened is not opened:
+            if self.state is not NodeState.STARTING or self._opened is not opened:
                 return
-            ended = self._ended
-            self._step(State.NEW)
+            closed = self._closed
+            self._transition(NodeState.NEW)
             program_exit.unregister(self)
-        opened.set_exception(error or GivenUp(f"the start of node {self.name} was aborted"))
-        ended.set_result(0)
+        opened.set_exception(error or StartAborted(f"the start of node {self.name} was aborted"))
+        closed.set_result(0)
 
     # --- the node's task ----------------------------------------------------------------------------------------------
 
-    async def _live(self, opened: Future[None]) -> None:
-        self._loop, self._pid, self._ident = asyncio.get_running_loop(), os.getpid(), threading.get_ident()
+    async def _run(self, opened: Future[None]) -> None:
+        self._loop, self._pid, self._thread_id = asyncio.get_running_loop(), os.getpid(), threading.get_ident()
         try:
             self._driver = driver = await self._open(self._stack)
         except GeneratorExit:  # the loop is gone, so nothing can be awaited
@@ -242,39 +242,39 @@ class Lifecycle:
         except BaseException as error:
             await self._close()
             if isinstance(error, Exception):
-                self._fail(opened, error)
+                self._fail_start(opened, error)
                 return
-            self._fail(opened)
+            self._fail_start(opened)
             raise
         with self._lock:
-            self._step(State.RUNNING)
-            if self._until < math.inf:
-                self._asked.set()
+            self._transition(NodeState.RUNNING)
+            if self._drain_deadline < math.inf:
+                self._stop_requested.set()
         opened.set_result(None)
         try:
-            await self._asked.wait()
+            await self._stop_requested.wait()
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
-            self._until = 0.0
-        lost, failure = 0, None
+            self._drain_deadline = 0.0
+        lost_count, failure = 0, None
         try:
-            lost = await self._drain(driver)
+            lost_count = await self._drain(driver)
         except Exception as error:
             failure = error
         with self._lock:
-            self._step(State.CLOSING)
-        self._finish(lost, await self._close() or failure)
+            self._transition(NodeState.CLOSING)
+        self._finish(lost_count, await self._close() or failure)
 
     async def _drain(self, driver: Driver) -> int:
         with self._lock:
-            self._step(State.DRAINING)
-        left = driver.leave(self._left_s())
-        while not left.done():
+            self._transition(NodeState.DRAINING)
+        leave_future = driver.leave(self._remaining_drain_s())
+        while not leave_future.done():
             try:
-                await asyncio.wait([left])
+                await asyncio.wait([leave_future])
             except asyncio.CancelledError:
-                self._until = 0.0
+                self._drain_deadline = 0.0
                 driver.leave(0)
-        answer = left.result()
+        answer = leave_future.result()
         if not isinstance(answer, LeaveResult):
             raise Bug(f"unexpected answer to a leave request: {answer}")
         return answer.lost
@@ -289,25 +289,25 @@ class Lifecycle:
             return error
         return None
 
-    def _finish(self, lost: int, failure: BaseException | None) -> None:
-        if lost:
-            self._log.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost)
+    def _finish(self, lost_count: int, failure: BaseException | None) -> None:
+        if lost_count:
+            self._log.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost_count)
         with self._lock:
-            self._step(State.CLOSED)
+            self._transition(NodeState.CLOSED)
             program_exit.unregister(self)
         if failure is None or isinstance(failure, asyncio.CancelledError):
-            self._ended.set_result(lost)
+            self._closed.set_result(lost_count)
         else:
-            self._ended.set_exception(failure)
+            self._closed.set_exception(failure)
 
     # --- stop -----------------------------------------------------------------------------------------------------
 
     @property
-    def is_here(self) -> bool:
+    def is_on_loop(self) -> bool:
         """Whether the calling code runs in the thread of the node's loop, and the loop is running."""
-        return threading.get_ident() == self._ident and self._loop is not None and self._loop.is_running()
+        return threading.get_ident() == self._thread_id and self._loop is not None and self._loop.is_running()
 
-    def stop_within(self, limit_s: float) -> Future[int] | None:
+    def stop_within(self, timeout_s: float) -> Future[int] | None:
         """Request a stop without waiting for it.
 
         A node that is starting stops as soon as it is up. If there are several requests, the earliest deadline applies.
@@ -317,115 +317,115 @@ class Lifecycle:
             the node has not been started in this process.
         """
         with self._lock:
-            if self.state in (State.NEW, State.FORKED) or self.is_forked:
+            if self.state in (NodeState.NEW, NodeState.FORKED) or self.is_forked:
                 return None
-            self._until = min(self._until, time.monotonic() + limit_s)
+            self._drain_deadline = min(self._drain_deadline, time.monotonic() + timeout_s)
             loop = self._loop
-            if self.state in (State.RUNNING, State.DRAINING) and loop is not None:
+            if self.state in (NodeState.RUNNING, NodeState.DRAINING) and loop is not None:
                 try:
-                    loop.call_soon_threadsafe(self._obey)
+                    loop.call_soon_threadsafe(self._handle_stop_request)
                 except RuntimeError:  # the loop is closed
-                    self._bury()
+                    self._close_after_loop_closed()
                 else:
-                    if not loop.is_running() and threading.get_ident() == self._ident:
-                        self._turn_idle_loop(loop)
-        return self._ended
+                    if not loop.is_running() and threading.get_ident() == self._thread_id:
+                        self._run_idle_loop(loop)
+        return self._closed
 
-    def _obey(self) -> None:
-        if self.state is State.DRAINING and self._driver is not None:
-            self._driver.leave(self._left_s())
-        self._asked.set()
+    def _handle_stop_request(self) -> None:
+        if self.state is NodeState.DRAINING and self._driver is not None:
+            self._driver.leave(self._remaining_drain_s())
+        self._stop_requested.set()
 
-    def _left_s(self) -> float:
-        return max(0.0, self._until - time.monotonic())
+    def _remaining_drain_s(self) -> float:
+        return max(0.0, self._drain_deadline - time.monotonic())
 
-    def stop(self, limit_s: float) -> int:
+    def stop(self, timeout_s: float) -> int:
         """Stop the node, wait until it is closed, and return the number of accepted jobs that will not run.
 
         On the node's own loop, where waiting would block the shutdown, request the stop and return 0.
         """
-        ended = self.stop_within(limit_s)
-        if ended is None or (self.is_here and not ended.done()):
+        closed = self.stop_within(timeout_s)
+        if closed is None or (self.is_on_loop and not closed.done()):
             return 0
         try:
-            lost = self._wait(ended)
+            lost_count = self._wait(closed)
         except Exception:
             raise
         except BaseException:  # Ctrl-C: cut the drain short
             self.stop_within(0)
             raise
         self._join()
-        return lost
+        return lost_count
 
     def _join(self) -> None:
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(JOIN_MAX_S)
 
-    async def wait_ended(self) -> int:
+    async def wait_closed(self) -> int:
         """Wait on any loop until the node is closed, and return the number of accepted jobs that will not run.
 
         Cancelling the wait does not affect the node.
         """
-        lost = await _result_of(self._ended)
+        lost_count = await _result_of(self._closed)
         if self._thread not in (None, threading.current_thread()) and self._thread.is_alive():
             await in_thread("zhero-end", self._join)
-        return lost
+        return lost_count
 
     def _wait(self, future: Future[T]) -> T:
         while not future.done():
             with contextlib.suppress(TimeoutError):
-                future.exception(LOOK_S)
+                future.exception(LOOP_CHECK_INTERVAL_S)
             if self._loop is not None and self._loop.is_closed():
-                self._bury()
+                self._close_after_loop_closed()
         return future.result()
 
     # --- shutdown from outside the task -------------------------------------------------------------------------------
 
-    def on_failure(self) -> None:
+    def on_heartbeat_failure(self) -> None:
         """Stop the node because its heartbeat thread has stopped, so peers will declare it dead."""
         if self._loop is not None and self._loop.is_closed():
-            self._bury()
+            self._close_after_loop_closed()
         else:
             self.fail("its heartbeat thread stopped")
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Record why the node cannot continue, and stop it without draining."""
-        self.failure = why
+        self.failure = reason
         self.stop_within(0)
 
-    def _bury(self) -> None:
+    def _close_after_loop_closed(self) -> None:
         """Close the node's resources on a new loop in a new thread, because its own loop has been closed."""
         with self._lock:
-            if self.state is State.STARTING:
-                self._begin_thread("zhero-end", self._close_start)
-            elif self.state in (State.RUNNING, State.DRAINING):
+            if self.state is NodeState.STARTING:
+                self._start_thread("zhero-end", self._close_starting_node)
+            elif self.state in (NodeState.RUNNING, NodeState.DRAINING):
                 self.failure = "its event loop was closed"
-                self._step(State.CLOSING)
-                self._begin_thread("zhero-end", self._close_rest)
+                self._transition(NodeState.CLOSING)
+                self._start_thread("zhero-end", self._close_running_node)
 
-    def _close_start(self) -> None:
+    def _close_starting_node(self) -> None:
         opened = self._opened
         asyncio.run(self._stack.aclose())
-        self._fail(opened)
+        self._fail_start(opened)
 
-    def _close_rest(self) -> None:
+    def _close_running_node(self) -> None:
         self._log.warning("! node stopped because its event loop was closed node=%s", self.name)
         self._finish(0, asyncio.run(self._close()))
 
-    def _turn_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the node's idle loop in a new thread until the node is closed, so that the stop request is handled."""
 
-        def turn() -> None:
-            waiting = self.wait_ended()
+        def run_loop() -> None:
+            waiting = self.wait_closed()
             try:
                 loop.run_until_complete(waiting)
             except RuntimeError:  # another thread has started the loop meanwhile
                 waiting.close()
 
-        self._ident = 0  # the loop moves to the new thread
-        self._begin_thread("zhero-end", turn)
+        self._thread_id = 0  # the loop moves to the new thread
+        self._start_thread("zhero-end", run_loop)
 
-    def _begin_thread(self, name: str, function: Callable[[], None]) -> None:
+    def _start_thread(self, name: str, function: Callable[[], None]) -> None:
         thread = threading.Thread(target=function, name=name, daemon=True)
         thread.start()
         self._thread = thread  # only now can it be joined
@@ -433,31 +433,33 @@ class Lifecycle:
     def begin_exit(self) -> None:
         """Start draining, because the program has ended without stopping this node."""
         if self.stop_within(self._drain_s) is not None and self._loop is not None and not self._loop.is_running():
-            self._turn_idle_loop(self._loop)
+            self._run_idle_loop(self._loop)
 
     def finish_exit(self) -> None:
         """Wait for the drain that `begin_exit` started."""
-        ended = self.stop_within(self._drain_s)
-        if ended is None:
+        closed = self.stop_within(self._drain_s)
+        if closed is None:
             return
         with contextlib.suppress(TimeoutError):
-            ended.exception(SAY_AFTER_S)
-        if not ended.done():
+            closed.exception(EXIT_NOTICE_AFTER_S)
+        if not closed.done():
             self._log.log_task_message(
                 logging.INFO, f"· program is exiting; waiting up to {self._drain_s:g} s for jobs node={self.name}"
             )
-            self._wait(ended)
+            self._wait(closed)
 
-    def forked(self) -> None:
+    def after_fork(self) -> None:
         """Mark the node as unusable in a forked child."""
         self._lock = threading.RLock()  # the old lock may be held by a thread that exists only in the parent
-        if self.state not in (State.NEW, State.CLOSED):
-            self._step(State.FORKED)
+        if self.state not in (NodeState.NEW, NodeState.CLOSED):
+            self._transition(NodeState.FORKED)
             self._on_fork()
 
 
 async def _result_of(future: Future[T]) -> T:
     """Await a concurrent future on any loop. Cancelling the wait does not cancel the future."""
-    here = asyncio.wrap_future(future)
-    here.add_done_callback(lambda it: it.cancelled() or it.exception())  # or asyncio reports it as never retrieved
-    return await asyncio.shield(here)
+    wrapped = asyncio.wrap_future(future)
+    wrapped.add_done_callback(
+        lambda done: done.cancelled() or done.exception()
+    )  # or asyncio reports it as never retrieved
+    return await asyncio.shield(wrapped)

@@ -42,12 +42,12 @@ from ..core.schema.values import Incarnation
 from ..views.failure_reports import JOB_FINISHED, report_finished
 from ..views.log import line, printable
 
-TELL_S = 60.0
+WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
 """Limit on cluster log lines per window. It allows hundreds of nodes to join and leave within a minute."""
-TOLD_MAX_COUNT = 1_000
+MISBEHAVED_MAX_COUNT = 1_000
 """Limit on the misbehaving peers that are remembered. When it is reached, all of them are forgotten."""
-RATIONED = (
+RATE_LIMITED_EVENTS = (
     *(
         MembershipConfirmed,
         Joined,
@@ -78,7 +78,7 @@ RATIONED = (
 )
 
 
-class Telling:
+class EventLogger:
     """The rate-limited event log of one node.
 
     Args:
@@ -88,59 +88,59 @@ class Telling:
     def __init__(self, logger: logging.Logger, now_s: Callable[[], float] = time.monotonic) -> None:
         self._log = logger
         self._now_s = now_s
-        self._misbehaved: dict[Incarnation, float] = {}
-        self._began_at = -TELL_S
-        self._count = self._left_out = 0
+        self._misbehavior_logged_at: dict[Incarnation, float] = {}
+        self._window_started_at = -WINDOW_S
+        self._count = self._suppressed_count = 0
 
-    def tell(self, fact: EngineEvent) -> None:
+    def log(self, event: EngineEvent) -> None:
         """Log the event if it has a line, and pass crashed and lost jobs to error trackers."""
         extra = None
-        if isinstance(fact, JobFinished):
-            report_finished(fact)
+        if isinstance(event, JobFinished):
+            report_finished(event)
             extra = {JOB_FINISHED: True}
-        said = line(fact)
-        if said is not None and self._log.isEnabledFor(said[0]) and not self._is_too_much(fact):
-            self._log.log(*said, extra=extra)
+        log_line = line(event)
+        if log_line is not None and self._log.isEnabledFor(log_line[0]) and not self._should_suppress(event):
+            self._log.log(*log_line, extra=extra)
 
     def warn(self, text: str) -> None:
         """Log a warning that peers can trigger, subject to the rate limit."""
-        if not self._is_beyond(self._now_s()):
+        if not self._count_and_check_limit(self._now_s()):
             self._log.warning("%s", printable(text))
 
     def close(self) -> None:
         """Log the number of lines suppressed so far, if any, and reset it."""
-        if self._left_out:
-            self._log.warning("! cluster log lines were suppressed count=%d", self._left_out)
-            self._left_out = 0
+        if self._suppressed_count:
+            self._log.warning("! cluster log lines were suppressed count=%d", self._suppressed_count)
+            self._suppressed_count = 0
 
-    def _is_too_much(self, fact: EngineEvent) -> bool:
-        if not isinstance(fact, RATIONED):
+    def _should_suppress(self, event: EngineEvent) -> bool:
+        if not isinstance(event, RATE_LIMITED_EVENTS):
             return False
         now = self._now_s()
-        if isinstance(fact, PeerMisbehaved) and self._has_told_of(fact.peer, now):
+        if isinstance(event, PeerMisbehaved) and self._check_recently_logged(event.peer, now):
             return True
-        return self._is_beyond(now)
+        return self._count_and_check_limit(now)
 
-    def _is_beyond(self, now: float) -> bool:
+    def _count_and_check_limit(self, now: float) -> bool:
         """Count one line, and return whether it exceeds the limit of the current window."""
-        if now - self._began_at >= TELL_S:
+        if now - self._window_started_at >= WINDOW_S:
             self.close()
-            self._began_at, self._count = now, 0
+            self._window_started_at, self._count = now, 0
         self._count += 1
         if self._count <= LINES_MAX_COUNT:
             return False
-        if not self._left_out:
+        if not self._suppressed_count:
             self._log.warning(
-                "! too many cluster log lines; suppressing the rest limit=%d window_s=%d", LINES_MAX_COUNT, TELL_S
+                "! too many cluster log lines; suppressing the rest limit=%d window_s=%d", LINES_MAX_COUNT, WINDOW_S
             )
-        self._left_out += 1
+        self._suppressed_count += 1
         return True
 
-    def _has_told_of(self, peer: Incarnation, now: float) -> bool:
+    def _check_recently_logged(self, peer: Incarnation, now: float) -> bool:
         """Return whether the peer's misbehavior was logged within the last window. If not, record it as logged now."""
-        if now - self._misbehaved.get(peer, -TELL_S) < TELL_S:
+        if now - self._misbehavior_logged_at.get(peer, -WINDOW_S) < WINDOW_S:
             return True
-        if len(self._misbehaved) >= TOLD_MAX_COUNT:
-            self._misbehaved.clear()
-        self._misbehaved[peer] = now
+        if len(self._misbehavior_logged_at) >= MISBEHAVED_MAX_COUNT:
+            self._misbehavior_logged_at.clear()
+        self._misbehavior_logged_at[peer] = now
         return False

@@ -15,7 +15,7 @@ from ..core.schema.requests import Answer, Call
 from ..errors import NotRunning
 
 
-class Letter(Future[Answer]):
+class ThreadCall(Future[Answer]):
     """A call from another thread, and the future for its answer.
 
     The thread can cancel it at any time, so an answer that arrives too late is dropped.
@@ -33,13 +33,13 @@ class Letter(Future[Answer]):
         with contextlib.suppress(InvalidStateError):
             super().set_exception(exception)
 
-    def when_cancelled(self, loop: asyncio.AbstractEventLoop, act: Callable[[], object]) -> None:
+    def on_cancel(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
         """Run the callback on the loop if the caller cancels this call, or has already cancelled it."""
 
-        def on_done(letter: Future[Answer]) -> None:
-            if letter.cancelled():
+        def on_done(thread_call: Future[Answer]) -> None:
+            if thread_call.cancelled():
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(act)
+                    loop.call_soon_threadsafe(callback)
 
         self.add_done_callback(on_done)
 
@@ -52,13 +52,15 @@ class Mailbox:
         not_running_error: Creates the error for a call that arrives before `open` or after `close`.
     """
 
-    def __init__(self, take: Callable[[list[Letter]], None], not_running: Callable[[], NotRunning]) -> None:
-        self._take = take
-        self._not_running = not_running
+    def __init__(
+        self, handler: Callable[[list[ThreadCall]], None], not_running_error: Callable[[], NotRunning]
+    ) -> None:
+        self._handler = handler
+        self._not_running_error = not_running_error
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._letters: deque[Letter] = deque()
-        self._collected: deque[list[Letter]] = deque()  # held until the next loop iteration
-        self._rung = False
+        self._incoming: deque[ThreadCall] = deque()
+        self._collected: deque[list[ThreadCall]] = deque()  # held until the next loop iteration
+        self._is_wakeup_pending = False
 
     def open(self) -> None:
         """Start accepting calls on the running loop."""
@@ -73,43 +75,43 @@ class Mailbox:
 
     def put(self, call: Call) -> Future[Answer]:
         """Submit a call from any thread, and return the future for its answer. Cancel it to abandon the call."""
-        letter = Letter()
-        letter.call = call
+        thread_call = ThreadCall()
+        thread_call.call = call
         loop = self._loop
         if loop is None:
-            self._refuse([letter])
-            return letter
-        self._letters.append(letter)
-        if not self._rung:
-            self._rung = True
+            self._refuse([thread_call])
+            return thread_call
+        self._incoming.append(thread_call)
+        if not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
             try:
                 loop.call_soon_threadsafe(self._collect)
             except RuntimeError:  # the loop has been closed since the check above
                 self._loop = None
         if self._loop is None:  # `close` may have missed this call, and the loop may never run again
             self._collect()
-        return letter
+        return thread_call
 
     def _collect(self) -> None:
-        self._rung = False
-        letters: list[Letter] = []
+        self._is_wakeup_pending = False
+        thread_calls: list[ThreadCall] = []
         try:
-            while self._letters:
-                letters.append(self._letters.popleft())
+            while self._incoming:
+                thread_calls.append(self._incoming.popleft())
         except IndexError:  # after `close` several threads may collect
             pass
         if self._loop is None:
-            self._refuse(letters)
-        elif letters:
-            self._collected.append(letters)
+            self._refuse(thread_calls)
+        elif thread_calls:
+            self._collected.append(thread_calls)
             # Deliver one iteration later. The wakeup may be older than some of these calls, and whatever their threads
             # scheduled on the loop before them (tasks, event listeners) must run first.
-            self._loop.call_soon(self._hand_over)
+            self._loop.call_soon(self._deliver)
 
-    def _hand_over(self) -> None:
+    def _deliver(self) -> None:
         if self._collected:  # empty if the mailbox was closed meanwhile
-            self._take(self._collected.popleft())
+            self._handler(self._collected.popleft())
 
-    def _refuse(self, letters: list[Letter]) -> None:
-        for letter in letters:
-            letter.set_exception(self._not_running())
+    def _refuse(self, thread_calls: list[ThreadCall]) -> None:
+        for thread_call in thread_calls:
+            thread_call.set_exception(self._not_running_error())

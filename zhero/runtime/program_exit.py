@@ -38,7 +38,7 @@ class RunningNode(Protocol):
 
     def finish_exit(self) -> None: ...
 
-    def forked(self) -> None: ...
+    def after_fork(self) -> None: ...
 
 
 _nodes: set[RunningNode] = set()
@@ -64,7 +64,7 @@ def unregister(node: RunningNode) -> None:
 
 def _after_fork() -> None:
     for node in list(_nodes):
-        node.forked()
+        node.after_fork()
     _nodes.clear()
 
 
@@ -99,7 +99,7 @@ def _shutdown() -> None:
 def _is_pool_hook(hook: Any) -> bool:
     """Return whether the hook stops the pools of `concurrent.futures`. It is a partial, or a closure from 3.13 on."""
     wrapped = [getattr(hook, "func", None), *(cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())]
-    return any(getattr(it, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for it in wrapped)
+    return any(getattr(function, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for function in wrapped)
 
 
 def _drain_and_run(hooks: list[Callable[[], None]]) -> None:

@@ -306,7 +306,7 @@ def _discard_on(value: object) -> tuple[type[Exception], ...]:
 
 
 def _cron(value: object) -> str:
-    return "" if value is None else cron.expression(value)
+    return "" if value is None else cron.parse_expression(value)
 
 
 def _max_late_ms(value: object) -> int:
@@ -341,7 +341,7 @@ _READERS: dict[str, Callable[[object], Any]] = {
     "fixed_rate": flag,
     "run_on_start": flag,
     "cron": _cron,
-    "tz": cron.zone_name,
+    "tz": cron.parse_zone,
     "jitter": span_ms,
     "max_late": _max_late_ms,
     "announce": flag,

@@ -74,7 +74,7 @@ class Order:
     def after(self, instant_ms: int) -> int | None:
         """Return the first due time after `time_ms`, or None if the schedule ends before then."""
         if self.cron:
-            found = cron.following(self.cron, instant_ms)
+            found = cron.next_occurrence_ms(self.cron, instant_ms)
         else:
             found = self.at_ms + max(0, (instant_ms - self.at_ms) // self.every_ms + 1) * self.every_ms
         return found if found is not None and (not self.until_ms or found <= self.until_ms) else None
@@ -84,7 +84,9 @@ class Order:
         until_ms = min(now_ms, self.until_ms or now_ms)
         if not self.cron:
             return self.at_ms + max(0, (until_ms - self.at_ms) // self.every_ms) * self.every_ms
-        found = Calendar(cron.following).latest_due(TaskSpec(self.name, cron=self.cron), self.at_ms - 1, until_ms)
+        found = Calendar(cron.next_occurrence_ms).latest_due(
+            TaskSpec(self.name, cron=self.cron), self.at_ms - 1, until_ms
+        )
         return self.at_ms if found is None else found
 
     def next(self, instant_ms: int, last: str, ran: bool) -> Order | None:
@@ -103,7 +105,7 @@ class Order:
 
     def job_id(self, instant_ms: int) -> str:
         """Return the id of the job that is due at `time_ms`."""
-        at = cron.in_zone(instant_ms, cron.parted(self.cron)[1] or "UTC")
+        at = cron.in_zone(instant_ms, cron.split_zone(self.cron)[1] or "UTC")
         return f"{self.name} {at.isoformat(timespec='minutes' if self.cron else 'milliseconds')}"
 
     def delay_ms(self, now_ms: int) -> int:

@@ -27,7 +27,7 @@ from ..core.schema.definitions import Definition as Code
 from ..core.schema.values import Scope, TaskSpec, UniqueRule
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
-from ..runtime.cron import parted
+from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import RUNNING, Backoff, Handler, Source
 from ..views.redaction import HIDDEN, Veil
 from . import options
@@ -288,7 +288,7 @@ class TaskInternals:
             definition.backoff,
             task._source() if task._mode == "process" else None,
             definition.spec.sensitive,
-            parted(definition.spec.cron)[1],
+            split_zone(definition.spec.cron)[1],
         )
 
     def is_same(self, other: TaskInternals) -> bool:

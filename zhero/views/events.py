@@ -15,7 +15,7 @@ from typing import Literal, Self
 from ..core.lazy_dataclass import dataclass
 from ..core.schema import facts
 from ..core.schema.values import Failure, JobId, MemberInfo, display_id
-from ..runtime.cron import shown
+from ..runtime.cron import format_timestamp
 from .pauses import where_text
 
 BUFFER_MAX_COUNT = 10_000
@@ -285,7 +285,7 @@ def event_of(fact: facts.EngineEvent) -> Event | None:
         case facts.TaskPaused(task, where, _, _, lifted):
             return TaskEvent("resumed" if lifted else "paused", task, where_text(where))
         case facts.OccurrenceSkipped(task, instant, why):
-            return TaskEvent("left_out", task, f"{shown(instant)}: {why}")
+            return TaskEvent("left_out", task, f"{format_timestamp(instant)}: {why}")
         case facts.TaskScheduled(task, run_in_ms, _, _):
             return TaskEvent("scheduled", task, f"next in {run_in_ms} ms")
         case facts.TaskUnscheduled(task, why):

@@ -52,7 +52,7 @@ from ..core.schema.facts import (
 )
 from ..core.schema.values import Failure, MemberInfo, Status, display_id, format_job_id
 from ..logger import indented, printable
-from ..runtime.cron import parted, shown
+from ..runtime.cron import format_timestamp, split_zone
 from .pauses import where_text
 
 __all__ = ["TOLD_MAX_LENGTH", "line", "printable", "told_by_others"]
@@ -131,7 +131,7 @@ def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
                 return _info_if(announce, f"· job snoozed {text}")
             return logging.WARNING, f"! job will retry {text}"
         case TaskScheduled(task, run_in_ms, cron, due_at_ms):
-            cron_fields = f" next={shown(due_at_ms, parted(cron)[1])} cron={cron!r}" if cron else ""
+            cron_fields = f" next={format_timestamp(due_at_ms, split_zone(cron)[1])} cron={cron!r}" if cron else ""
             return logging.INFO, f"· task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
         case TaskPaused(task, where, since_ms, ends_in_ms, is_resumed):
             where_field = f" where={where_text(where)!r}" if where_text(where) else ""
@@ -140,7 +140,7 @@ def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
             end = f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until it is resumed"
             return logging.WARNING, f"! task paused task={task}{where_field} since={since_ms}ms{end}"
         case OccurrenceSkipped(task, due_at_ms, reason):
-            return logging.WARNING, f"! scheduled run skipped task={task} due={shown(due_at_ms)}: {reason}"
+            return logging.WARNING, f"! scheduled run skipped task={task} due={format_timestamp(due_at_ms)}: {reason}"
         case TaskUnscheduled(task, reason):
             return logging.INFO, f"· task unscheduled task={task} reason={reason}"
         case TaskMissing(task, waiting):

@@ -29,7 +29,7 @@ from ..core.schema.values import (
     format_job_id,
 )
 from ..errors import ParamsInvalid, TaskInvalid
-from ..runtime.cron import in_zone, parted
+from ..runtime.cron import in_zone, split_zone
 from .pauses import PauseView
 from .redaction import text_of, veiled
 
@@ -276,7 +276,7 @@ class PlanView:
     def of(cls, info: ScheduleInfo) -> PlanView:
         """Build a view from the core's description of a schedule."""
         by_calendar = info.frequency_ms == CRON_FREQUENCY_MS
-        cron, zone = parted(info.cron) if by_calendar else (None, None)
+        cron, zone = split_zone(info.cron) if by_calendar else (None, None)
         return cls(
             name=info.task,
             frequency_ms=0 if by_calendar else info.frequency_ms,

@@ -13,7 +13,7 @@ from ..core.schema.values import SCHEDULE_TASK
 from ..errors import Bug, JobFailed, JobNotFound, TaskNotFound
 from ..hub import Hub
 from ..node import Node
-from ..runtime.cron import in_words
+from ..runtime.cron import describe
 from ..tasks.task import Task, internals
 from ..views.models import ClusterView, JobView, JobViews, PlanView
 from ..views.refusals import error_of
@@ -250,7 +250,7 @@ async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
             {
                 **cut(it.to_dict(), ROW_LENGTH),
                 "name": it.name,
-                "when": None if it.cron is None else in_words(f"{it.cron} {it.tz}"),
+                "when": None if it.cron is None else describe(f"{it.cron} {it.tz}"),
             }
             for it in made
         ],
@@ -260,7 +260,7 @@ async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
 
 def _when(plan: PlanView) -> str | None:
     """Describe a cron schedule in English. Return None for an interval schedule."""
-    return in_words(f"{plan.cron} {plan.tz}") if plan.cron else None
+    return describe(f"{plan.cron} {plan.tz}") if plan.cron else None
 
 
 def _told(**fields: Any) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zhero.cluster.cluster import Cluster
-from zhero.runtime.adoption import may_have_guests
+from zhero.runtime.adoption import can_run_recovery_nodes
 from zhero.runtime.network.network import Site
 
 
@@ -25,5 +25,5 @@ def test_recovery_nodes_need_a_reachable_random_port(
     bind: str, advertise: str | None, endpoint: str, may: bool
 ) -> None:
     site = Site("web-1", Cluster("shop"), bind, advertise, "1")
-    assert may_have_guests(site, endpoint, majority=False) is may
-    assert not may_have_guests(site, endpoint, majority=True)
+    assert can_run_recovery_nodes(site, endpoint, majority=False) is may
+    assert not can_run_recovery_nodes(site, endpoint, majority=True)

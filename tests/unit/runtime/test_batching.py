@@ -11,19 +11,30 @@ import pytest
 
 from zhero.core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
 from zhero.core.schema.values import JobId
-from zhero.runtime.batching import ALONE, JOBS_MAX_COUNT, PARAMS_MAX_BYTES, SHARED, Batch, Together, Waiter, likeness
+from zhero.runtime.batching import (
+    JOBS_MAX_COUNT,
+    PARAMS_MAX_BYTES,
+    SHARED_FIELDS,
+    UNBATCHABLE_FIELDS,
+    Batcher,
+    EnqueueBatch,
+    Waiter,
+    batch_key,
+)
 
 
 def call(job: int, task: str = "t", params: bytes = b"\x80", priority: int | None = None) -> Enqueue:
     return Enqueue(task, [(JobId(job), params)], priority)
 
 
-def joined(*calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = None) -> tuple[list[Batch], list[Waiter]]:
+def joined(
+    *calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = None
+) -> tuple[list[EnqueueBatch], list[Waiter]]:
     """Batch the calls, and return the batches and each call's future."""
-    together = Together(again or (lambda call, waiter: None))
+    together = Batcher(again or (lambda call, waiter: None))
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
     for one, waiter in zip(calls, waiters, strict=True):
-        together.join(likeness(one), one, waiter)
+        together.add(batch_key(one), one, waiter)
     assert together.batches
     batches = together.take()
     assert not together.batches
@@ -103,15 +114,15 @@ def test_accept_timeout_reports_each_callers_own_job() -> None:
 
 def test_every_enqueue_field_is_shared_or_unbatchable() -> None:
     """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
-    assert sorted(it.name for it in fields(Enqueue)) == sorted(["jobs", *SHARED, *ALONE])
+    assert sorted(it.name for it in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 
 
-@pytest.mark.parametrize("field", [*SHARED, *ALONE])
+@pytest.mark.parametrize("field", [*SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 def test_calls_that_differ_in_any_field_are_not_batched(field: str) -> None:
     said: dict[str, Any] = {field: "something"}
-    other = likeness(replace(call(2), **said))
-    assert likeness(call(1)) not in (None, other)
-    assert (other is None) == (field in ALONE)
+    other = batch_key(replace(call(2), **said))
+    assert batch_key(call(1)) not in (None, other)
+    assert (other is None) == (field in UNBATCHABLE_FIELDS)
 
 
 def test_batching_does_not_modify_the_first_call() -> None:

@@ -10,7 +10,7 @@ from zhero.core.schema.effects import Reply
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, Call, Enqueue
 from zhero.core.schema.values import NO_PARAMS, JobId
 from zhero.errors import Bug, NotRunning
-from zhero.runtime.callers import CALLS_PER_TURN, Callers
+from zhero.runtime.callers import CALLS_PER_ITERATION, Callers
 
 
 class Desk:
@@ -91,7 +91,7 @@ def test_pending_calls_fail_after_the_loop_is_closed(after: int) -> None:
         loop.run_forever()  # one iteration
     loop.close()
     desk.callers.close()
-    desk.callers.refuse_all()
+    desk.callers.fail_pending()
     assert [type(it.exception(0)) for it in (*futures, desk.soon(enqueue(3)))] == [NotRunning] * 4
 
 
@@ -117,11 +117,11 @@ def test_many_concurrent_callers_are_batched_in_order() -> None:
             callers.on_reply(Reply(ref, Accepted([job for job, _ in call.jobs])))
 
         def wake() -> None:
-            loop.call_soon(callers.on_turn)
+            loop.call_soon(callers.on_loop_iteration)
 
         callers = Callers(put, wake, lambda ref: None, lambda: NotRunning("stopped"))
         callers.open()
-        alone = [enqueue(9)] * (CALLS_PER_TURN + 1)
+        alone = [enqueue(9)] * (CALLS_PER_ITERATION + 1)
         await asyncio.gather(*map(callers.ask, [*alone, enqueue(1), enqueue(2), enqueue(3, task="u"), enqueue(4)]))
         assert calls == [*alone, enqueue(1, 2), enqueue(3, task="u"), enqueue(4)]
         with pytest.raises(StopIteration):  # a single caller is answered without suspending

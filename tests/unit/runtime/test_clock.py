@@ -96,18 +96,18 @@ def test_wall_offset_is_zero_until_wall_clock_is_set(hands: Hands) -> None:
     clock = hands.clock()
     hands.steady += HOUR_NS
     hands.wall += HOUR_NS
-    assert clock.ahead_ms() == 0
+    assert clock.wall_offset_ms() == 0
     clock.skip(5_000)
-    assert clock.ahead_ms() == 0
+    assert clock.wall_offset_ms() == 0
     hands.wall -= HOUR_NS
-    assert clock.ahead_ms() == -HOUR_NS // 1_000_000
+    assert clock.wall_offset_ms() == -HOUR_NS // 1_000_000
 
 
 def test_wall_offset_is_unknown_after_a_slow_reading(hands: Hands) -> None:
     clock = Clock(lambda: hands.wall, itertools.count(0, 2_000_000).__next__)
-    assert clock.ahead_ms() is None
+    assert clock.wall_offset_ms() is None
 
 
 def test_clock_can_start_at_a_given_time(hands: Hands) -> None:
-    clock = Clock(lambda: hands.wall, lambda: hands.steady, begins_ms=1_000)
-    assert (clock.now_ms(), clock.ahead_ms()) == (1_000, 0)
+    clock = Clock(lambda: hands.wall, lambda: hands.steady, start_at_ms=1_000)
+    assert (clock.now_ms(), clock.wall_offset_ms()) == (1_000, 0)

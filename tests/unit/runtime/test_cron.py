@@ -11,14 +11,14 @@ import pytest
 
 import zhero
 from zhero.errors import TaskInvalid
-from zhero.runtime.cron import following, in_zone, parted, shown, zone_name, zone_of
+from zhero.runtime.cron import format_timestamp, in_zone, load_zone, next_occurrence_ms, parse_zone, split_zone
 
 ANGELES = "America/Los_Angeles"
 
 
 def next_of(text: str, after: str) -> str | None:
-    found_ms = following(text, round(datetime.fromisoformat(after).timestamp() * 1000))
-    return None if found_ms is None else shown(found_ms, parted(text)[1])
+    found_ms = next_occurrence_ms(text, round(datetime.fromisoformat(after).timestamp() * 1000))
+    return None if found_ms is None else format_timestamp(found_ms, split_zone(text)[1])
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_next_occurrence_matches_debian_cron(text: str, after: str, expected: st
 
 
 def test_time_zone_is_accepted_as_name_or_object() -> None:
-    assert [zone_name(it) for it in ("Asia/Tokyo", ZoneInfo("Asia/Tokyo"), UTC, "UTC")] == ["Asia/Tokyo"] * 2 + [
+    assert [parse_zone(it) for it in ("Asia/Tokyo", ZoneInfo("Asia/Tokyo"), UTC, "UTC")] == ["Asia/Tokyo"] * 2 + [
         "UTC"
     ] * 2
     assert in_zone(0, "Asia/Tokyo") == datetime(1970, 1, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo"))
@@ -63,7 +63,7 @@ def test_missing_cronsim_error_names_the_package(monkeypatch: pytest.MonkeyPatch
 def test_missing_time_zone_data_error_names_the_package(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     import zoneinfo
 
-    zone_of.cache_clear()
+    load_zone.cache_clear()
     zoneinfo.ZoneInfo.clear_cache()
     zoneinfo.reset_tzpath([tmp_path])
     for name in ["tzdata", *(it for it in sys.modules if it.startswith("tzdata."))]:

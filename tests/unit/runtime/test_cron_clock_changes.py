@@ -16,7 +16,7 @@ import pytest
 from apscheduler.triggers.cron import CronTrigger
 from croniter import croniter
 
-from zhero.runtime.cron import following
+from zhero.runtime.cron import next_occurrence_ms
 
 CHANGES = {
     "Europe/Berlin": ("2026-03-29", "2026-10-25"),
@@ -108,7 +108,7 @@ def all_until(until: datetime, step: Callable[[datetime], datetime | None], sinc
 
 def ours(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
     def step(at: datetime) -> datetime | None:
-        found_ms = following(f"{expression} {zone}", round(at.timestamp() * 1000))
+        found_ms = next_occurrence_ms(f"{expression} {zone}", round(at.timestamp() * 1000))
         return None if found_ms is None else datetime.fromtimestamp(found_ms / 1000, UTC)
 
     return list(all_until(until, step, since))

@@ -123,7 +123,7 @@ class Processes:
         if not self._loop.is_closed():
             for child in self._children:
                 child.kill()
-        await in_thread("zhero-children-end", partial(self._keeper.end, self._end_all))
+        await in_thread("zhero-children-end", partial(self._keeper.stop, self._end_all))
 
     async def _start(self) -> _Child:
         if self._keeper is None:

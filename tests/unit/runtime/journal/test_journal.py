@@ -70,7 +70,7 @@ from zhero.core.schema.values import (
     Status,
 )
 from zhero.errors import ConfigError, DataDirInvalid
-from zhero.runtime.driver import journal_in
+from zhero.runtime.driver import open_journal_in
 from zhero.runtime.journal.data_dir import DATABASE, DataDir
 from zhero.runtime.journal.journal import PAGE_BYTES, VERSION, Journal
 from zhero.runtime.journal.reserve import RESERVE_BYTES, Reserve
@@ -1013,7 +1013,7 @@ def test_missing_sqlite3_error_suggests_a_fix(tmp_path: Path, monkeypatch: pytes
     monkeypatch.delitem(sys.modules, "zhero.runtime.journal.journal")
     monkeypatch.setitem(sys.modules, "sqlite3", None)
     with pytest.raises(ConfigError, match=r"without sqlite3.*--no-data"):
-        journal_in(tmp_path, Cluster("shop"), "process", NOW_MS)
+        open_journal_in(tmp_path, Cluster("shop"), "process", NOW_MS)
 
 
 def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
