@@ -36,7 +36,7 @@ from .runtime.clock import Clock
 from .runtime.driver import Driver, DriverSetup, open_journal_in
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
-from .runtime.execution.handlers import RUNNING, Handler, redacted
+from .runtime.execution.handlers import RUNNING, Handler, redact_current
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.journal.data_dir import DataDir, slot
 from .runtime.lifecycle import Lifecycle
@@ -328,7 +328,7 @@ class Node(Hub):
         if severity not in SEVERITIES and severity not in COLOURS:
             known = ", ".join([*SEVERITIES, *COLOURS])
             raise ParamsInvalid(f"log: unknown severity or colour {severity!r}; expected one of {known}")
-        self._log.log_task_message(SEVERITIES.get(severity, logging.INFO), redacted(str(message)), severity)
+        self._log.log_task_message(SEVERITIES.get(severity, logging.INFO), redact_current(str(message)), severity)
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ except ImportError as error:
 from .core.schema.values import SCHEDULE_TASK, Status
 from .errors import Signal
 from .runtime.cron import split_zone
-from .runtime.execution.handlers import RUNNING, Context, Running, current, decoded
+from .runtime.execution.handlers import RUNNING, Context, RunningJob, current, decode_params
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.plans import Order
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
@@ -124,7 +124,7 @@ def _job_scope(task: str, job_id: str, attempt: int) -> Generator[Any]:
         yield scope
 
 
-def _capture(error: Exception, running: Running) -> None:
+def _capture(error: Exception, running: RunningJob) -> None:
     client = sentry_sdk.get_client()
     if running.reported or not client.is_active():  # the node and the task may both have this middleware
         return
@@ -162,7 +162,7 @@ def _capture_report(report: FailureReport) -> None:
         )
 
 
-def _redact_event(running: Running, event: Any, hint: Any) -> Any:
+def _redact_event(running: RunningJob, event: Any, hint: Any) -> Any:
     """Remove frame variables, which hold arguments, and redact the fields that hold the application's text."""
     has_stack = event.keys() & {"exception", "stacktrace", "threads"}
     if not has_stack and sentry_sdk.get_client().options["attach_stacktrace"]:
@@ -172,7 +172,7 @@ def _redact_event(running: Running, event: Any, hint: Any) -> Any:
     for holder in (event, *exceptions, *event.get("threads", {}).get("values", [])):
         for frame in holder.get("stacktrace", {}).get("frames", []):
             frame.pop("vars", None)
-    redactor = running.veil()
+    redactor = running.redactor()
     if redactor is None:
         return event
     _redact_fields(redactor, event, _FREE_FORM_FIELDS)
@@ -200,7 +200,7 @@ def _redact_streamed_spans() -> None:
 def _redact_span(user_hook: Callable[[Any, Any], Any] | None, span: Any, hint: Any) -> Any:
     """Redact a span that ends inside a job, then pass it to the application's own `before_send_span`."""
     running = RUNNING.get(None)
-    if running is not None and (redactor := running.veil()) is not None:
+    if running is not None and (redactor := running.redactor()) is not None:
         _redact_fields(redactor, span, ("name",))
         attributes = span.get("attributes", {})
         _redact_fields(redactor, attributes, tuple(key for key in attributes if not key.startswith("sentry.")))
@@ -227,7 +227,7 @@ def _span(op: str, name: str, data: Mapping[str, object], **options: Any) -> Gen
 
 
 @contextmanager
-def _process_span(job: Context, running: Running) -> Generator[None]:
+def _process_span(job: Context, running: RunningJob) -> Generator[None]:
     data: dict[str, object] = {
         "messaging.system": "zhero",
         "messaging.destination.name": job.task,
@@ -258,7 +258,7 @@ def _process_span(job: Context, running: Running) -> Generator[None]:
 
 
 @contextmanager
-def _check_in(monitor: Mapping[str, object], running: Running) -> Generator[None]:
+def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[None]:
     # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with arguments in its variables.
     check_in: dict[str, Any] = {**monitor, "type": "check_in", "check_in_id": uuid.uuid4().hex, "threads": {}}
     _sdk.capture_event({**check_in, "status": "in_progress"})
@@ -279,7 +279,7 @@ def _running_schedule() -> Order | None:
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
-    params = decoded(running.run.params)
+    params = decode_params(running.run.params)
     return Order.of(params) if isinstance(params, dict) else None
 
 

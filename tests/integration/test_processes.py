@@ -20,7 +20,7 @@ import pytest
 from zhero.codec.values import decode, encode
 from zhero.core.schema.values import Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Backoff, Handler, Source
+from zhero.runtime.execution.handlers import Backoff, Handler, TaskSource
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
 
@@ -187,9 +187,9 @@ class Stage:
             assert finished.job not in self.ended, "reported twice"
             self.ended[finished.job] = finished
 
-    def submit(self, attribute: str, source: Source | None = None, **params: Any) -> JobId:
+    def submit(self, attribute: str, source: TaskSource | None = None, **params: Any) -> JobId:
         self._made += 1
-        source = source or Source(None, str(self._file), attribute, attribute)
+        source = source or TaskSource(None, str(self._file), attribute, attribute)
         backoff = Backoff(first_ms=100, jitter=0)
 
         def never(params: dict[str, Any]) -> None:
@@ -206,10 +206,10 @@ class Stage:
         await until(lambda: job in self.ended)
         return self.ended[job]
 
-    async def run(self, attribute: str, source: Source | None = None, **params: Any) -> RunReport:
+    async def run(self, attribute: str, source: TaskSource | None = None, **params: Any) -> RunReport:
         return await self.end_of(self.submit(attribute, source, **params))
 
-    async def result(self, attribute: str, source: Source | None = None, **params: Any) -> Any:
+    async def result(self, attribute: str, source: TaskSource | None = None, **params: Any) -> Any:
         finished = await self.run(attribute, source, **params)
         assert finished.disposition is Disposition.DONE, finished
         return decode(finished.outcome.result)
@@ -294,7 +294,7 @@ def test_child_inherits_directory_sys_path_and_environment(
     monkeypatch.chdir(tmp_path / "elsewhere")
 
     async def scenario() -> None:
-        source = Source("jobs_of_a_test", None, "surroundings", "surroundings")
+        source = TaskSource("jobs_of_a_test", None, "surroundings", "surroundings")
         async with Stage(module) as stage:
             directory, path, python_path, name = await stage.result("surroundings", source)
             assert directory == str(tmp_path / "elsewhere")
@@ -308,7 +308,7 @@ def test_child_calls_task_objects_and_classes(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
             for attribute in ("bound_elsewhere", "Task", "Outer.Inner", "name_that_was_rebound"):
-                source = Source(None, str(module), attribute, "renamed")
+                source = TaskSource(None, str(module), attribute, "renamed")
                 assert await stage.result("", source, x=1) == ["called", {"x": 1}, None]
 
     asyncio.run(scenario())
@@ -321,8 +321,8 @@ def test_task_that_child_cannot_import_fails_with_reason(module: Path, tmp_path:
     async def scenario() -> None:
         async with Stage(module, workers=1, retries=5) as stage:
             missing = await stage.run("no.such.thing")
-            unimportable = await stage.run("", Source("broken", str(broken), "it", "it"))
-            nowhere = await stage.run("", Source("__main__", None, "it", "it"))
+            unimportable = await stage.run("", TaskSource("broken", str(broken), "it", "it"))
+            nowhere = await stage.run("", TaskSource("__main__", None, "it", "it"))
             assert (missing.disposition, nowhere.disposition) == (Disposition.DEAD, Disposition.DEAD)
             assert missing.outcome.failure is not None
             assert missing.outcome.failure.kind == "TaskNotFound"
@@ -345,7 +345,7 @@ def test_main_module_is_imported_without_running_it(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with Stage(main) as stage:
-            assert await stage.result("it", Source("__main__", str(main), "it", "it")) == ["__mp_main__", 1]
+            assert await stage.result("it", TaskSource("__main__", str(main), "it", "it")) == ["__mp_main__", 1]
 
     asyncio.run(scenario())
 
@@ -355,7 +355,7 @@ def test_child_is_replaced_after_a_code_reload(module: Path) -> None:
         async with Stage(module) as stage:
             assert await stage.result("echo") == {}
             module.write_text("def echo():\n    return 'new code'\n")
-            stage.executor.renew_children()
+            stage.executor.restart_children()
             assert await stage.result("echo") == "new code"
 
     asyncio.run(scenario())

@@ -20,7 +20,14 @@ from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run,
 from zhero.errors import Discard, NotRunning, Retry, Snooze
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import TRACEBACK_MAX_BYTES, Backoff, Handler, current, current_or_none, span_ms
+from zhero.runtime.execution.handlers import (
+    TRACEBACK_MAX_BYTES,
+    Backoff,
+    Handler,
+    current,
+    current_or_none,
+    delay_to_ms,
+)
 
 PATIENCE_S = 10.0
 Function = Callable[[dict[str, Any]], Any]
@@ -209,7 +216,7 @@ def test_invalid_run_in_dead_letters_the_job(span: Any) -> None:
 
 @pytest.mark.parametrize(("span", "ms"), [(0.0001, 1), (0.1, 100), (1.1, 1100), (2, 2000), (0, 0), (2.0005, 2001)])
 def test_run_in_is_rounded_up_to_milliseconds(span: float, ms: int) -> None:
-    assert span_ms(span) == ms
+    assert delay_to_ms(span) == ms
 
 
 class Unprintable(Exception):
@@ -531,14 +538,14 @@ def test_job_is_named_only_while_it_occupies_the_loop() -> None:
         gate = asyncio.Event()
 
         async def call(params: dict[str, Any]) -> None:
-            seen.append(stage.executor.who())
+            seen.append(stage.executor.describe_current_job())
             await gate.wait()
-            seen.append(stage.executor.who())
+            seen.append(stage.executor.describe_current_job())
 
         async with Stage(task("it", call)) as stage:
             job = stage.submit("it")
             await until(lambda: len(seen) == 1)
-            assert stage.executor.who() is None
+            assert stage.executor.describe_current_job() is None
             gate.set()
             await stage.end_of(job)
             assert seen == [f"job {format_job_id(job)} (it)"] * 2
@@ -582,7 +589,7 @@ def test_short_timeout_fires_while_a_longer_one_is_pending() -> None:
 
 
 def test_job_that_swallows_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor_module, "CANCEL_AGAIN_S", 0.01)
+    monkeypatch.setattr(executor_module, "CANCEL_RETRY_S", 0.01)
 
     async def scenario() -> None:
         async def stubborn(params: dict[str, Any]) -> str:
@@ -930,7 +937,7 @@ def test_clear_queue_drops_queued_jobs_but_not_running_ones() -> None:
             first = stage.submit("it", who="first")
             stage.submit("it", who="second")
             await until(lambda: bool(began))
-            stage.executor.begin_no_more()
+            stage.executor.clear_queue()
             has_left.set()
             await stage.end_of(first)
             await turns()
@@ -965,7 +972,7 @@ def test_close_cancels_running_jobs_and_starts_no_more() -> None:
 def test_close_force_closes_a_job_that_ignores_cancellation(
     ignores: type[BaseException], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(executor_module, "CANCEL_AGAIN_S", 0.01)
+    monkeypatch.setattr(executor_module, "CANCEL_RETRY_S", 0.01)
 
     async def scenario() -> None:
         async def stubborn(params: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from ..core.schema.values import Status as RunStatus
 from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
-from ..runtime.execution.executor import CANCEL_AGAIN_S
+from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.handlers import RUNNING, Context, current
 from ..tasks.functions import is_coroutine_function
 from ..tasks.options import Definition
@@ -97,7 +97,7 @@ def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
                 await asyncio.sleep(STOP_POLL_S)
             current_task.cancel()
             while True:
-                await asyncio.sleep(CANCEL_AGAIN_S)
+                await asyncio.sleep(CANCEL_RETRY_S)
                 if running.interrupted:  # the process cannot exit while the task's loop runs
                     current_task.cancel()
 

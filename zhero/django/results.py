@@ -18,7 +18,7 @@ from .. import errors as zhero_errors
 from ..codec.values import encode
 from ..errors import JobFailed, JobLost, ParamsInvalid
 from ..logger import LOG
-from ..runtime.execution.handlers import failure
+from ..runtime.execution.handlers import failure_from_exception
 from ..views.models import JobView
 from .calls import Call
 from .contract import Status, TaskError, TaskResult, settings
@@ -186,7 +186,7 @@ def errors_of(job: JobView) -> list[Any]:
 
 def note_class(error: BaseException) -> None:
     """Add the path of the exception's class to its traceback, unless the stored text reveals it already."""
-    stored, path = failure(error), class_path(type(error))
+    stored, path = failure_from_exception(error), class_path(type(error))
     if _path_in(stored.traceback, stored.kind) != path:
         error.add_note(f"{CLASS_NOTE}{path}")
 

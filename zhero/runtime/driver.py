@@ -168,7 +168,7 @@ class Driver:
             setup.workers,
             handlers,
             self.wake,
-            take_turn=self._step,
+            step_driver=self._step,
             node=setup.node,
             rng=self._rng,
             logger=logger,
@@ -221,7 +221,7 @@ class Driver:
             key_of=unique_key,
             values=VALUES,
         )
-        self._engine.set_duration_source(self._executor.spans)
+        self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)
         stack.callback(self._log_dropped_frames)
         self._executor.open()
@@ -230,7 +230,9 @@ class Driver:
         heartbeat_config = Pulse(
             self._network.publisher, self._update_heartbeat, setup.stuck_after_ms, self._network.gate, setup.on_failure
         )
-        self._heartbeat_thread = Heart(self._loop, self._log, self._executor.who, pulse=heartbeat_config)
+        self._heartbeat_thread = Heart(
+            self._loop, self._log, self._executor.describe_current_job, pulse=heartbeat_config
+        )
         stack.callback(self._heartbeat_thread.stop)
         self._heartbeat_thread.start()
         self._engine.set_loop_lag_source(self._heartbeat_thread.lags_ms)
@@ -304,7 +306,7 @@ class Driver:
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's tasks. Running jobs keep their old code."""
         self.update_listening()
-        self._executor.renew_children()
+        self._executor.restart_children()
         self._callers.define(specs)
         self._apply_effects(self._engine.set_tasks(specs, self.clock.now_ms()))
         self.wake()
@@ -400,7 +402,7 @@ class Driver:
             return
         if effects:
             self._apply_effects(effects)
-        if not (self._executor.owes_turn or (was_idle and type(call) is Enqueue and self._executor.offer_turn())):
+        if not (self._executor.owes_step or (was_idle and type(call) is Enqueue and self._executor.offer_step())):
             self.wake()
 
     def _abandon(self, ref: int) -> None:
@@ -469,7 +471,9 @@ class Driver:
         capacity = executor.capacity()
         if capacity != self._capacity:
             self._capacity = capacity
-            effects += engine.set_capacity(capacity, now_ms, executor.ahead(), executor.waiting_count, more=True)
+            effects += engine.set_capacity(
+                capacity, now_ms, executor.prefetch_count(), executor.waiting_count, more=True
+            )
         self._is_idle = True
         starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
         if check_deadline:
@@ -631,7 +635,7 @@ class Driver:
                         continue
                     self._callers.on_reply(effect)
                     if type(effect.answer) is LeaveResult:
-                        self._executor.begin_no_more()  # now, because the caller of `leave` resumes only later
+                        self._executor.clear_queue()  # now, because the caller of `leave` resumes only later
                 case Start():
                     starts_job |= self._executor.submit(effect.runs)
                 case Persist():

@@ -12,7 +12,7 @@ from typing import Any
 
 from ..core.schema.values import Status
 from ..errors import Signal
-from ..runtime.execution.handlers import Final
+from ..runtime.execution.handlers import NonRetryable
 from .options import Definition
 
 Call = Callable[[dict[str, Any]], Any]
@@ -29,8 +29,8 @@ def judged(call: Call, definition: Definition) -> Call:
         if isinstance(error, Signal):
             return error
         if isinstance(error, discard_on):
-            return Final(error, Status.DISCARDED)
-        return error if retry_on is None or isinstance(error, retry_on) else Final(error, Status.FAILED)
+            return NonRetryable(error, Status.DISCARDED)
+        return error if retry_on is None or isinstance(error, retry_on) else NonRetryable(error, Status.FAILED)
 
     async def awaited(made: Awaitable[Any]) -> Any:
         try:

@@ -11,14 +11,14 @@ from contextlib import contextmanager
 from typing import Any
 
 from ..core.schema.values import Header, IdSource, Run, display_id
-from ..runtime.execution.handlers import INLINE, Context, Running
+from ..runtime.execution.handlers import INLINE, Context, RunningJob
 
 
 def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:
     """Call a task's function as the first attempt of a job that was never queued."""
     job = IdSource(int.from_bytes(os.urandom(8))).take()
     now_ms = time.time_ns() // 1_000_000
-    running = Running(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
+    running = RunningJob(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
     context = Context(display_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
     with _current(context):
         result = call()
@@ -39,7 +39,7 @@ def _current(context: Context) -> Generator[None]:
         INLINE.reset(token)
 
 
-def _save(running: Running, state: bytes) -> concurrent.futures.Future[str]:
+def _save(running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
     """Keep a checkpoint in memory for the rest of this call."""
     running.run.checkpoint = state
     saved: concurrent.futures.Future[str] = concurrent.futures.Future()

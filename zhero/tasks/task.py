@@ -28,7 +28,7 @@ from ..core.schema.values import Scope, TaskSpec, UniqueRule
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..runtime.cron import split_zone
-from ..runtime.execution.handlers import RUNNING, Backoff, Handler, Source
+from ..runtime.execution.handlers import RUNNING, Backoff, Handler, TaskSource
 from ..views.redaction import HIDDEN, Veil
 from . import options
 from .failures import judged
@@ -446,7 +446,7 @@ class TaskInternals:
     def _node(self) -> Channel:
         return self._hub or node_for(f"task {self.name}", _CHOOSE)
 
-    def _source(self) -> Source:
+    def _source(self) -> TaskSource:
         """Return the module and attribute from which a child process imports this task."""
         module = sys.modules.get(self._home.__module__)
         task = self if self._instance is None else self._instance
@@ -481,7 +481,7 @@ class TaskInternals:
                 "retry_on, discard_on and middleware; decorate it with @zhero.task"
             )
         attribute = named[0] if named else self._home.__qualname__
-        return Source(self._home.__module__, getattr(module, "__file__", None), attribute, self.name)
+        return TaskSource(self._home.__module__, getattr(module, "__file__", None), attribute, self.name)
 
 
 class Task(TaskInternals):

@@ -9,8 +9,8 @@ import pytest
 
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
-from zhero.runtime.execution.child import find
-from zhero.runtime.execution.handlers import attempted
+from zhero.runtime.execution.child import find_function
+from zhero.runtime.execution.handlers import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
 
@@ -94,7 +94,7 @@ def in_a_process(which: str) -> None:
 def test_child_process_applies_retry_on() -> None:
     source = in_a_process.handler(None).source
     assert source is not None
-    ending = attempted(find(source), b"\x81\xa5which\xa5other", 1000)
+    ending = call_task(find_function(source), b"\x81\xa5which\xa5other", 1000)
     assert getattr(ending, "then", None) == "dead"
 
 

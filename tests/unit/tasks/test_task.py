@@ -14,8 +14,8 @@ import pytest
 from zhero.codec.values import decode
 from zhero.core.schema.values import Header, JobId, Run, TaskSpec, keyed_id
 from zhero.errors import NotBound, ParamsInvalid, TaskInvalid
-from zhero.runtime.execution.child import find
-from zhero.runtime.execution.handlers import RUNNING, Backoff, Running
+from zhero.runtime.execution.child import find_function
+from zhero.runtime.execution.handlers import RUNNING, Backoff, RunningJob
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task, running_nodes
 
@@ -346,7 +346,7 @@ def takes_n(n: int) -> int:
 def test_child_process_finds_the_task_by_import_path(made: Task, params: dict[str, Any], result: int) -> None:
     source = made.handler(None).source
     assert source is not None
-    assert find(source)(params) == result
+    assert find_function(source)(params) == result
 
 
 def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
@@ -479,7 +479,7 @@ def test_task_uses_the_node_of_the_current_job(hub: FakeHub) -> None:
     run = Run(JobId(1), Header("outer"), b"", 1, 1, 0, 0)
 
     async def job() -> None:
-        RUNNING.set(Running(run, other))
+        RUNNING.set(RunningJob(run, other))
         await send_email.enqueue("ann")
 
     asyncio.run(job())

@@ -15,7 +15,7 @@ import pytest
 
 from zhero.codec.values import decode
 from zhero.errors import TaskInvalid
-from zhero.runtime.execution.child import find
+from zhero.runtime.execution.child import find_function
 from zhero.tasks.decorator import task
 
 from ..test_executor import Stage
@@ -153,7 +153,7 @@ def test_each_combination_matches_a_direct_call_or_is_rejected(
     async def scenario() -> tuple[Any, Any, Any]:
         called, inline = await value_of(made(6)), await value_of(made.run(6))
         if handler.source is not None:
-            return called, inline, await value_of(find(handler.source)({"n": 6}))
+            return called, inline, await value_of(find_function(handler.source)({"n": 6}))
         async with Stage(handler) as stage:
             return called, inline, decode((await stage.run("it", n=6)).outcome.result)
 

@@ -10,7 +10,7 @@ import zhero
 from zhero.codec.values import encode
 from zhero.core.schema.values import Disposition, Failure, Header, JobId, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
-from zhero.runtime.execution.handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Raised, attempted
+from zhero.runtime.execution.handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Raised, call_task
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Veil, veiled
 
 
@@ -107,9 +107,9 @@ def failed(error: str, token: str) -> Failure:
 
     handler = fail.handler(None)
     run = Run(JobId(1), Header("fail"), encode({"token": token}, "params"), 1, 1, 0, 0, 0)
-    ending = attempted(handler.call, run.params, 1_000)
+    ending = call_task(handler.call, run.params, 1_000)
     assert isinstance(ending, Raised)
-    finished = handler.verdict(run, ending, None, None)  # type: ignore[arg-type]  # a last try draws no wait
+    finished = handler.decide_disposition(run, ending, None, None)  # type: ignore[arg-type]  # a last try draws no wait
     assert finished.disposition is Disposition.DEAD
     assert finished.outcome is not None
     assert finished.outcome.failure is not None

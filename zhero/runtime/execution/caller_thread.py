@@ -17,36 +17,36 @@ from contextvars import Context
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
-from .handlers import Attempt, raised
-from .threads import Threads
+from .handlers import ResultOrAwaitable, result_from_exception
+from .threads import JobThreadPool
 
 T = TypeVar("T")
 
-PATIENCE_S = 0.1
+FALLBACK_AFTER_S = 0.1
 
 
 class CallerThread:
     """A substitute for `JobThreadPool` that prefers to run calls in the thread that created it."""
 
     def __init__(self) -> None:
-        self._ident = threading.get_ident()
+        self._thread_id = threading.get_ident()
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None makes `wait` check its future
-        self._pool: Threads | None = None
+        self._pool: JobThreadPool | None = None
 
-    def take_over(self, pool: Threads) -> None:
+    def set_fallback(self, pool: JobThreadPool) -> None:
         """Set the pool that runs a call if the creating thread does not pick it up in time."""
         self._pool = pool
 
-    async def run(self, work: Callable[[], Attempt], context: Context) -> Attempt:
+    async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
         """Run `work` in `context`: in the creating thread if it calls `wait` in time, otherwise in the pool."""
         assert self._pool is not None
         loop = asyncio.get_running_loop()
-        ended: asyncio.Future[Attempt] = loop.create_future()
+        future: asyncio.Future[ResultOrAwaitable] = loop.create_future()
         unclaimed = [None]  # the side that pops this item runs the work; `pop` is atomic
 
-        def tell(attempt: Attempt) -> None:
-            if not ended.done():
-                ended.set_result(attempt)
+        def resolve(result: ResultOrAwaitable) -> None:
+            if not future.done():
+                future.set_result(result)
 
         def call() -> None:
             try:
@@ -54,22 +54,22 @@ class CallerThread:
             except IndexError:
                 return
             try:
-                attempt = context.run(work)
+                result = context.run(work)
             except BaseException as error:
-                attempt = raised(error)
+                result = result_from_exception(error)
             if not loop.is_closed():
-                loop.call_soon_threadsafe(tell, attempt)
+                loop.call_soon_threadsafe(resolve, result)
 
         self._calls.put(call)
         try:
-            await asyncio.wait([ended], timeout=PATIENCE_S)
-            if not ended.done():
+            await asyncio.wait([future], timeout=FALLBACK_AFTER_S)
+            if not future.done():
                 try:
                     unclaimed.pop()
                 except IndexError:  # the thread has already started the work
-                    return await ended
+                    return await future
                 return await self._pool.run(work, context)
-            return ended.result()
+            return future.result()
         finally:
             unclaimed.clear()
 
@@ -80,7 +80,7 @@ class CallerThread:
             TimeoutError: The timeout has passed. A job that is running in this thread is not interrupted.
             Exception: The future's own exception.
         """
-        if threading.get_ident() != self._ident:
+        if threading.get_ident() != self._thread_id:
             return future.result(timeout)
         until_s = None if timeout is None else time.monotonic() + timeout
         future.add_done_callback(lambda _: self._calls.put(None))

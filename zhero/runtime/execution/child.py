@@ -46,21 +46,21 @@ from ...errors import TaskNotFound
 from . import main_module
 from .forks import watch_forks
 from .handlers import (
-    KEEP,
-    PROGRESS_S,
-    REPORT,
+    ON_PROGRESS,
+    ON_SAVE,
+    PROGRESS_INTERVAL_S,
     RUNNING,
-    Ending,
+    CallResult,
     Raised,
-    Running,
-    Source,
-    attempted,
-    failure,
+    RunningJob,
+    TaskSource,
+    call_task,
+    failure_from_exception,
     pending_save,
-    raised,
+    result_from_exception,
 )
 
-HEAD_BYTES = 4
+LENGTH_PREFIX_BYTES = 4
 """Size of the big-endian length that precedes each message."""
 
 CODE_DELETED = "CodeDeleted"
@@ -68,92 +68,92 @@ CODE_DELETED = "CodeDeleted"
 
 _CODE_DELETED_DELAY_MS = 1_000
 _PR_SET_PDEATHSIG = 1
-Function = Callable[[dict[str, Any]], Any]
+TaskFunction = Callable[[dict[str, Any]], Any]
 
 
 # --- messages ---------------------------------------------------------------------------------------------------------
 
 
-def framed(value: object) -> bytes:
+def pack_frame(value: object) -> bytes:
     data = packb(value)
-    return len(data).to_bytes(HEAD_BYTES) + data
+    return len(data).to_bytes(LENGTH_PREFIX_BYTES) + data
 
 
-def pack_welcome() -> bytes:
+def pack_init() -> bytes:
     """Encode the node's first message to a child, which says where to import modules from."""
-    return framed([sys.path, os.environ.get("PYTHONPATH"), sys.argv, main_module.started_as()])
+    return pack_frame([sys.path, os.environ.get("PYTHONPATH"), sys.argv, main_module.main_module_name()])
 
 
-def pack_request(running: Running, source: Source, result_max_bytes: int) -> bytes:
+def pack_request(running: RunningJob, source: TaskSource, result_max_bytes: int) -> bytes:
     run = running.run
-    where = (run.checkpoint, running.zone, running.sensitive, source.module, source.path, source.attribute)
-    counted = (run.attempt, run.tries, run.epoch, run.number, run.enqueued_at_ms)
-    return framed(
+    other_fields = (run.checkpoint, running.zone, running.sensitive, source.module, source.path, source.attribute)
+    counters = (run.attempt, run.tries, run.epoch, run.number, run.enqueued_at_ms)
+    return pack_frame(
         [
             run.job.to_bytes(16),
             run.header.task,
             run.header.key,
             run.header.carried,
-            *counted,
+            *counters,
             run.params,
             result_max_bytes,
-            *where,
+            *other_fields,
         ]
     )
 
 
-def _unpack_request(data: bytes) -> tuple[Running, Source, int]:
-    *about_run, zone, sensitive, module, path, attribute = unpackb(data)
-    job, task, key, headers, *counted, params, result_max_bytes, saved = about_run
-    attempt, tries, epoch, number, enqueued_at_ms = counted
+def _unpack_request(data: bytes) -> tuple[RunningJob, TaskSource, int]:
+    *run_fields, zone, sensitive, module, path, attribute = unpackb(data)
+    job, task, key, headers, *counters, params, result_max_bytes, saved = run_fields
+    attempt, tries, epoch, number, enqueued_at_ms = counters
     header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
     run = Run(JobId(int.from_bytes(job)), header, params, attempt, tries, epoch, enqueued_at_ms, number, saved)
-    return Running(run, None, zone, tuple(sensitive)), Source(module, path, attribute, task), result_max_bytes
+    return RunningJob(run, None, zone, tuple(sensitive)), TaskSource(module, path, attribute, task), result_max_bytes
 
 
-def _pack_ending(ending: Ending) -> bytes:
-    if isinstance(ending, Outcome):
-        why = None if ending.failure is None else [ending.failure.kind, ending.failure.message]
-        return framed(["returned", ending.result, why])
-    told = ending.failure
-    disposition = (ending.then, ending.status.value, ending.delay_ms)
-    return framed(["raised", told.kind, told.message, told.traceback, *disposition, ending.reported])
+def _pack_result(result: CallResult) -> bytes:
+    if isinstance(result, Outcome):
+        result_error = None if result.failure is None else [result.failure.kind, result.failure.message]
+        return pack_frame(["returned", result.result, result_error])
+    error = result.failure
+    disposition = (result.action, result.status.value, result.delay_ms)
+    return pack_frame(["raised", error.kind, error.message, error.traceback, *disposition, result.reported])
 
 
-class ToKeep(NamedTuple):
+class SaveRequest(NamedTuple):
     """A job's request to store a checkpoint. The reply repeats `number`."""
 
     number: int
     state: bytes
 
 
-_KEPT = b"\x93"
+_SAVE_REPLY_PREFIX = b"\x93"
 """The msgpack header of a three-element array. Save replies start with it, and job requests never do."""
 
 
-def pack_kept(number: int, why_not: str) -> bytes:
+def pack_save_reply(number: int, error: str) -> bytes:
     """Encode the reply to a `SaveRequest`. An empty `error` means that the checkpoint was stored."""
-    return framed(["kept", number, why_not])
+    return pack_frame(["kept", number, error])
 
 
-def unpack_told(data: bytes) -> Ending | Progress | ToKeep:
+def unpack_child_message(data: bytes) -> CallResult | Progress | SaveRequest:
     """Decode a message from a child: a job's result, a progress update or a save request.
 
     Raises:
         ValueError, TypeError: The message is malformed.
     """
-    how, *rest = unpackb(data)
-    if how == "progress":
-        return Progress(*rest)
-    if how == "save":
-        return ToKeep(*rest)
-    if how == "returned":
-        result, why = rest
-        if why is not None:
-            return Outcome(Status.SUCCEEDED, result, Failure(*why))
-        return SUCCEEDED if result == SUCCEEDED.result else Outcome(Status.SUCCEEDED, result)
-    kind, message, traceback, then, status, delay_ms, reported = rest
-    return Raised(Failure(kind, message, traceback), then, Status(status), delay_ms, reported)
+    tag, *fields = unpackb(data)
+    if tag == "progress":
+        return Progress(*fields)
+    if tag == "save":
+        return SaveRequest(*fields)
+    if tag == "returned":
+        encoded_result, result_error = fields
+        if result_error is not None:
+            return Outcome(Status.SUCCEEDED, encoded_result, Failure(*result_error))
+        return SUCCEEDED if encoded_result == SUCCEEDED.result else Outcome(Status.SUCCEEDED, encoded_result)
+    kind, message, traceback, action, status, delay_ms, reported = fields
+    return Raised(Failure(kind, message, traceback), action, Status(status), delay_ms, reported)
 
 
 # --- the child process ------------------------------------------------------------------------------------------------
@@ -162,7 +162,7 @@ def unpack_told(data: bytes) -> Ending | Progress | ToKeep:
 def main() -> None:
     """Run jobs for the node. The command line has the connection's descriptor and the node's process id."""
     descriptor, parent = int(sys.argv[1]), int(sys.argv[2])
-    _die_with(parent)
+    _exit_with_parent(parent)
     # Ctrl-C and service managers address the node, which drains and then kills its children. Use a handler and not
     # SIG_IGN, because processes that a job starts would inherit SIG_IGN.
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -171,63 +171,63 @@ def main() -> None:
     os.set_inheritable(descriptor, False)  # a job's subprocesses must not keep the connection open
     connection = socket.socket(fileno=descriptor)
     requests: SimpleQueue[bytes] = SimpleQueue()
-    main_name = _welcome(_receive(connection))
-    voice = _Voice(connection)
-    threading.Thread(target=_read, args=(connection, requests, voice), name="zhero-reader", daemon=True).start()
+    main_name = _apply_init(_receive(connection))
+    reporter = _Reporter(connection)
+    threading.Thread(target=_read, args=(connection, requests, reporter), name="zhero-reader", daemon=True).start()
     # Nor may processes that a job forks, such as those of a pool, keep it open after this process has exited.
     os.register_at_fork(after_in_child=connection.close)
-    found: dict[Source, Function] = {}
-    REPORT.set(voice.report)
-    KEEP.set(voice.keep)
+    functions: dict[TaskSource, TaskFunction] = {}
+    ON_PROGRESS.set(reporter.report)
+    ON_SAVE.set(reporter.save)
     while True:
         running, source, result_max_bytes = _unpack_request(requests.get())
-        voice.running = running
-        ending = copy_context().run(_run, running, source, result_max_bytes, found, main_name)
+        reporter.running = running
+        result = copy_context().run(_run, running, source, result_max_bytes, functions, main_name)
         for stream in (sys.stdout, sys.stderr):
             try:
                 stream.flush()
             except (OSError, ValueError, AttributeError):  # closed, or None
                 pass
-        voice.answer(_pack_ending(ending))
+        reporter.send_result(_pack_result(result))
 
 
-class _Voice:
+class _Reporter:
     """The sender of a job's progress, checkpoints and result to the node.
 
     A background thread sends the progress, so the latest update goes out even if the job reports nothing further.
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self.running: Running | None = None  # the current job; reports for any other are dropped
+        self.running: RunningJob | None = None  # the current job; reports for any other are dropped
         self._connection = connection
         self._lock = threading.Lock()
         self._latest: Progress | None = None
-        self._news = threading.Event()
+        self._has_progress = threading.Event()
         self._has_thread = False
-        self._number = 0
+        self._last_save_number = 0
         # Unanswered save requests: number -> job, checkpoint, future for the reply.
-        self._kept: dict[int, tuple[Running, bytes, concurrent.futures.Future[str]]] = {}
+        self._pending_saves: dict[int, tuple[RunningJob, bytes, concurrent.futures.Future[str]]] = {}
 
-    def keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
+    def save(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
         """Ask the node to store a checkpoint. Implements `SaveCallback`."""
-        kept = pending_save()
+        future = pending_save()
         with self._lock:
             if running is not self.running:
-                kept.set_result("this run has already finished")
-                return kept
-            self._number += 1
-            self._kept[self._number] = running, state, kept
-            self._connection.sendall(framed(["save", self._number, state]))
-        return kept
+                future.set_result("this run has already finished")
+                return future
+            self._last_save_number += 1
+            self._pending_saves[self._last_save_number] = running, state, future
+            self._connection.sendall(pack_frame(["save", self._last_save_number, state]))
+        return future
 
-    def on_kept(self, number: int, why_not: str) -> None:
+    def on_save_reply(self, number: int, error: str) -> None:
         """Resolve a save request with the node's reply."""
-        running, state, kept = self._kept.pop(number)
-        if not why_not:
+        running, state, future = self._pending_saves.pop(number)
+        if not error:
             running.run.checkpoint = state
-        kept.set_result(why_not)
+        future.set_result(error)
 
-    def report(self, running: Running, progress: Progress) -> None:
+    def report(self, running: RunningJob, progress: Progress) -> None:
         """Queue a progress update for the node. Implements `ProgressCallback`."""
         with self._lock:
             if running is not self.running:
@@ -235,26 +235,26 @@ class _Voice:
             self._latest = progress
             if not self._has_thread:
                 self._has_thread = True
-                threading.Thread(target=self._say, name="zhero-progress", daemon=True).start()
-        self._news.set()
+                threading.Thread(target=self._send_progress, name="zhero-progress", daemon=True).start()
+        self._has_progress.set()
 
-    def _say(self) -> None:
-        while self._news.wait():
-            self._news.clear()
+    def _send_progress(self) -> None:
+        while self._has_progress.wait():
+            self._has_progress.clear()
             with self._lock:
                 latest, self._latest = self._latest, None
                 if latest is not None:
-                    self._connection.sendall(framed(["progress", latest.done, latest.total, latest.text]))
-            time.sleep(PROGRESS_S)
+                    self._connection.sendall(pack_frame(["progress", latest.done, latest.total, latest.text]))
+            time.sleep(PROGRESS_INTERVAL_S)
 
-    def answer(self, frame: bytes) -> None:
+    def send_result(self, frame: bytes) -> None:
         """Send the job's result, and drop any progress update that has not been sent."""
         with self._lock:
             self.running = self._latest = None
             self._connection.sendall(frame)
 
 
-def _die_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """On Linux, have the kernel kill this process with its parent, in case a job never releases the GIL."""
     if sys.platform == "linux":
         import ctypes  # imported late: only a child process needs it
@@ -268,7 +268,7 @@ def _ignore(number: int, frame: FrameType | None) -> None:
     pass
 
 
-def _welcome(data: bytes) -> str | None:
+def _apply_init(data: bytes) -> str | None:
     path, python_path, arguments, main_name = unpackb(data)
     sys.path[:] = path
     sys.argv[:] = arguments
@@ -279,17 +279,17 @@ def _welcome(data: bytes) -> str | None:
     return main_name  # type: ignore[no-any-return]
 
 
-def _read(connection: socket.socket, requests: SimpleQueue[bytes], voice: _Voice) -> None:
+def _read(connection: socket.socket, requests: SimpleQueue[bytes], reporter: _Reporter) -> None:
     while True:
         data = _receive(connection)
-        if data.startswith(_KEPT):
-            voice.on_kept(*unpackb(data)[1:])
+        if data.startswith(_SAVE_REPLY_PREFIX):
+            reporter.on_save_reply(*unpackb(data)[1:])
         else:
             requests.put(data)
 
 
 def _receive(connection: socket.socket) -> bytes:
-    return _receive_exactly(connection, int.from_bytes(_receive_exactly(connection, HEAD_BYTES)))
+    return _receive_exactly(connection, int.from_bytes(_receive_exactly(connection, LENGTH_PREFIX_BYTES)))
 
 
 def _receive_exactly(connection: socket.socket, count: int) -> bytes:
@@ -309,21 +309,29 @@ def _receive_exactly(connection: socket.socket, count: int) -> bytes:
 
 
 def _run(
-    running: Running, source: Source, result_max_bytes: int, found: dict[Source, Function], main_name: str | None
-) -> Ending:
+    running: RunningJob,
+    source: TaskSource,
+    result_max_bytes: int,
+    functions: dict[TaskSource, TaskFunction],
+    main_name: str | None,
+) -> CallResult:
     RUNNING.set(running)
     try:
-        if source not in found:
-            found[source] = find(source, main_name)
+        if source not in functions:
+            functions[source] = find_function(source, main_name)
     except BaseException as error:  # importing runs application code
         if snooze := snooze_if_deleted(source.path):
             return snooze
-        return Raised(failure(error), "dead") if isinstance(error, TaskNotFound) else raised(error)
-    ending = attempted(partial(_call, found[source]), running.run.params, result_max_bytes)
-    assert isinstance(ending, Outcome | Raised)
-    if isinstance(ending, Raised):
-        ending.reported = running.reported
-    return ending
+        return (
+            Raised(failure_from_exception(error), "dead")
+            if isinstance(error, TaskNotFound)
+            else result_from_exception(error)
+        )
+    result = call_task(partial(_call, functions[source]), running.run.params, result_max_bytes)
+    assert isinstance(result, Outcome | Raised)
+    if isinstance(result, Raised):
+        result.reported = running.reported
+    return result
 
 
 def snooze_if_deleted(path: str | None) -> Raised | None:
@@ -339,16 +347,16 @@ def _is_deleted(file: Path) -> bool:
     return file.is_absolute() and not os.path.exists(file) and not any(map(os.path.isfile, file.parents))
 
 
-def _call(function: Function, params: dict[str, Any]) -> Any:
-    made = function(params)
-    return asyncio.run(_result_of(made)) if inspect.isawaitable(made) else made
+def _call(function: TaskFunction, params: dict[str, Any]) -> Any:
+    value = function(params)
+    return asyncio.run(_result_of(value)) if inspect.isawaitable(value) else value
 
 
-async def _result_of(made: Awaitable[Any]) -> Any:
-    return await made
+async def _result_of(value: Awaitable[Any]) -> Any:
+    return await value
 
 
-def find(source: Source, main_name: str | None = None) -> Function:
+def find_function(source: TaskSource, main_name: str | None = None) -> TaskFunction:
     """Import a task and return a function that calls it with a dict of arguments.
 
     Args:
@@ -358,32 +366,32 @@ def find(source: Source, main_name: str | None = None) -> Function:
         TaskNotFound: The module does not have the task.
         Exception: Any error from importing the module.
     """
-    module = _module(source, main_name)
-    found: Any = module
+    module = _import_task_module(source, main_name)
+    target: Any = module
     try:
         for part in source.attribute.split("."):
-            found = getattr(found, part)
+            target = getattr(target, part)
     except AttributeError:
-        named = (
-            it
-            for it in vars(module).values()
-            if hasattr(it, "__zhero_call__") and getattr(it, "name", None) == source.name
+        candidates = (
+            candidate
+            for candidate in vars(module).values()
+            if hasattr(candidate, "__zhero_call__") and getattr(candidate, "name", None) == source.name
         )
-        found = next(named, None)
-    if found is None:
+        target = next(candidates, None)
+    if target is None:
         raise TaskNotFound(
             f"task {source.name}: a child process cannot find {source.attribute} in {module.__name__}; "
             "define it at the top level of its module"
         )
-    if isinstance(found, type):
-        found = found()
-    call = getattr(found, "__zhero_call__", None)
+    if isinstance(target, type):
+        target = target()
+    call = getattr(target, "__zhero_call__", None)
     if call is not None:
         return lambda params: call(params, None)
-    return lambda params: found(**params)
+    return lambda params: target(**params)
 
 
-def _module(source: Source, main_name: str | None) -> ModuleType:
+def _import_task_module(source: TaskSource, main_name: str | None) -> ModuleType:
     name, path = source.module, source.path
     if name is not None and name != "__main__":
         try:
@@ -392,20 +400,20 @@ def _module(source: Source, main_name: str | None) -> ModuleType:
             if path is None or not f"{name}.".startswith(f"{error.name}."):
                 raise
         else:
-            if path is None or _is_file(module, path):
+            if path is None or _is_loaded_from(module, path):
                 return module
     if path is None:
         raise TaskNotFound(
             f"task {source.name} is not defined in a file, so a child process cannot import it: move it to a module"
         )
-    name = main_module.NAME if name == "__main__" else name or f"zhero_task_{source.name}"
+    name = main_module.IMPORT_NAME if name == "__main__" else name or f"zhero_task_{source.name}"
     loaded = sys.modules.get(name)
-    if loaded is not None and _is_file(loaded, path):
+    if loaded is not None and _is_loaded_from(loaded, path):
         return loaded
-    return main_module.import_main(path, main_name) if name == main_module.NAME else _load(name, path)
+    return main_module.import_main(path, main_name) if name == main_module.IMPORT_NAME else _load(name, path)
 
 
-def _is_file(module: ModuleType, path: str) -> bool:
+def _is_loaded_from(module: ModuleType, path: str) -> bool:
     try:
         return os.path.samefile(module.__file__ or "", path)
     except OSError:

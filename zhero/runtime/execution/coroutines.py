@@ -16,21 +16,21 @@ from contextvars import Context
 from typing import Any
 
 from ...core.schema.values import SUCCEEDED, Run
-from .handlers import RUNNING, Ending, Raised, Running, decoded, returned
+from .handlers import RUNNING, CallResult, Raised, RunningJob, decode_params, result_from_value
 
 
 class Suspended:
     """A coroutine that has suspended, with its context and the value that it yielded."""
 
-    __slots__ = ("asked", "context", "coroutine")
+    __slots__ = ("context", "coroutine", "yielded")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], context: Context, asked: Any) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], context: Context, yielded: Any) -> None:
         self.coroutine = coroutine
         self.context = context
-        self.asked = asked
+        self.yielded = yielded
 
 
-class Coroutines:
+class CoroutineRunner:
     """The runner of coroutine jobs for an executor's workers.
 
     Args:
@@ -39,65 +39,65 @@ class Coroutines:
     """
 
     def __init__(self, context: Context, result_max_bytes: int) -> None:
-        self.on_loop: Run | None = None  # the job that occupies the loop right now; read by other threads
-        self.by_force = False  # if set, cancellation closes a coroutine and does not raise inside it
+        self.current_run: Run | None = None  # the job that occupies the loop right now; read by other threads
+        self.force_close = False  # if set, cancellation closes a coroutine and does not raise inside it
         self._context = context
         self._result_max_bytes = result_max_bytes
 
-    def begin(self, running: Running, call: Callable[[dict[str, Any]], Any]) -> Ending | Suspended:
+    def start(self, running: RunningJob, call: Callable[[dict[str, Any]], Any]) -> CallResult | Suspended:
         """Call a coroutine task, and run it until it finishes or first suspends."""
-        values = decoded(running.run.params)
+        values = decode_params(running.run.params)
         if isinstance(values, Raised):
             return values
         context = self._context.copy()
-        self.on_loop = running.run
+        self.current_run = running.run
         try:
             coroutine, value = context.run(_first_step, running, call, values)
         finally:
-            self.on_loop = None
+            self.current_run = None
         if coroutine is not None:
             return Suspended(coroutine, context, value)
-        return SUCCEEDED if value is None else returned(value, self._result_max_bytes)
+        return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
 
-    async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> Ending:
+    async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> CallResult:
         """Await an awaitable that a plain function returned in a thread, using the context of that call."""
-        coroutine, value = context.run(_begun, awaitable)
+        coroutine, value = context.run(_start_awaitable, awaitable)
         if coroutine is not None:
             value = await self._drive(Suspended(coroutine, context, value), run)
-        return returned(value, self._result_max_bytes)
+        return result_from_value(value, self._result_max_bytes)
 
-    async def go_on(self, suspended: Suspended, run: Run) -> Ending:
+    async def resume(self, suspended: Suspended, run: Run) -> CallResult:
         """Run a suspended coroutine to completion. Cancelling this call cancels the job."""
         value = await self._drive(suspended, run)
-        return SUCCEEDED if value is None else returned(value, self._result_max_bytes)
+        return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
 
     @types.coroutine
     def _drive(self, suspended: Suspended, run: Run) -> Generator[Any, Any, Any]:
         """Await a suspended coroutine, running each step in its context with `current_run` set."""
-        coroutine, context, asked = suspended.coroutine, suspended.context, suspended.asked
+        coroutine, context, yielded = suspended.coroutine, suspended.context, suspended.yielded
         while True:
             step: Callable[[Any], Any] = coroutine.send
             argument: Any = None
             try:
-                argument = yield asked
+                argument = yield yielded
             except BaseException as error:
-                if self.by_force or isinstance(error, GeneratorExit):
+                if self.force_close or isinstance(error, GeneratorExit):
                     context.run(coroutine.close)
                     raise
                 step, argument = coroutine.throw, error
-            self.on_loop = run
+            self.current_run = run
             try:
-                asked = context.run(step, argument)
+                yielded = context.run(step, argument)
             except StopIteration as stop:
                 return stop.value
             except GeneratorExit as error:
                 raise RuntimeError("the task raised GeneratorExit") from error
             finally:
-                self.on_loop = argument = None
+                self.current_run = argument = None
 
 
 def _first_step(
-    running: Running, call: Callable[[dict[str, Any]], Any], values: dict[str, Any]
+    running: RunningJob, call: Callable[[dict[str, Any]], Any], values: dict[str, Any]
 ) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
     """Call the task and run it until it first suspends. Call this inside the job's context.
 
@@ -105,22 +105,22 @@ def _first_step(
         The coroutine and the value that it yielded, or None and the task's return value.
     """
     RUNNING.set(running)
-    return _begun(call(values))
+    return _start_awaitable(call(values))
 
 
-def _begun(made: Any) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
+def _start_awaitable(result: Any) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
     """Run a task's awaitable until it first suspends. The return value is as for `_first_step`."""
-    if type(made) is not types.CoroutineType:
-        if not hasattr(made, "__await__"):  # a decorator has awaited it already
-            return None, made
-        made = _awaited(made)
+    if type(result) is not types.CoroutineType:
+        if not hasattr(result, "__await__"):  # a decorator has awaited it already
+            return None, result
+        result = _await(result)
     try:
-        return made, made.send(None)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # it is Any
+        return result, result.send(None)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # it is Any
     except StopIteration as stop:
         return None, stop.value
     except GeneratorExit as error:
         raise RuntimeError("the task raised GeneratorExit") from error
 
 
-async def _awaited(awaitable: Awaitable[Any]) -> Any:
+async def _await(awaitable: Awaitable[Any]) -> Any:
     return await awaitable

@@ -55,54 +55,54 @@ from ...views.failure_reports import report_run
 from ...views.log import printable
 from . import stacks
 from .caller_thread import CallerThread
-from .coroutines import Coroutines, Suspended
+from .coroutines import CoroutineRunner, Suspended
 from .handlers import (
-    KEEP,
-    PROGRESS_S,
-    REPORT,
+    ON_PROGRESS,
+    ON_SAVE,
+    PROGRESS_INTERVAL_S,
     RUNNING,
-    Attempt,
-    Ending,
+    CallResult,
     Handler,
     Raised,
-    Running,
-    attempted,
+    ResultOrAwaitable,
+    RunningJob,
+    call_task,
     pending_save,
-    raised,
-    veiled_progress,
+    redact_progress,
+    result_from_exception,
 )
-from .processes import Processes
-from .slots import Holder, Slots
-from .threads import Threads
+from .processes import ProcessPool
+from .slots import SlotHolder, Slots
+from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
-SHORT_S = 0.001
+SHORT_JOB_S = 0.001
 """Mean run time below which jobs count as short. Short jobs are prefetched, so a burst needs fewer driver steps."""
-WINDOW_PER_WORKER = 32
+PREFETCH_PER_WORKER = 32
 """Extra jobs to request per slot while jobs are short."""
-WINDOW_MAX = 128
-AHEAD_S = 0.004
+PREFETCH_PER_WORKER_MAX = 128
+PREFETCH_TARGET_S = 0.004
 """The prefetch per slot grows until it holds about this much work, to save round trips to the primary."""
 BURST_S = 0.001
 """How long a worker may run jobs that never suspend before it yields to the loop."""
 RUN_TIME_MARGIN = 1.5
 """A draining node starts a job only if this many times the task's mean run time remains."""
-CANCEL_AGAIN_S = 1.0
+CANCEL_RETRY_S = 1.0
 """Time after which a run that ignores its cancellation is cancelled again."""
 CLOSE_CANCELS_MAX = 3
 """Number of times `close` cancels a coroutine, `CANCEL_RETRY_S` apart, before closing it by force."""
 
-COUNTS_NO_MORE = "this run is stale: its job has finished or was reassigned to another node"
+RUN_IS_STALE = "this run is stale: its job has finished or was reassigned to another node"
 
 _MEAN_WEIGHT = 1 / 8
-_UNKNOWN_S = 10 * SHORT_S
+_INITIAL_MEAN_S = 10 * SHORT_JOB_S
 """The mean run time that is assumed before the first job has run."""
 
 _CANCELLED = Outcome(Status.CANCELLED)
-_SPANS_S = [span_ms / 1000 for span_ms in DURATION_BUCKETS_MS]
+_BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
 
 
-class _Active(Holder):
+class _ActiveRun(SlotHolder):
     """A run, from its start until it is reported as finished.
 
     Attributes:
@@ -111,9 +111,9 @@ class _Active(Holder):
         code: Its coroutine or the id of its thread, for stack traces. None if it has neither.
     """
 
-    __slots__ = ("code", "deadline", "handler", "shown", "started", "worker")
+    __slots__ = ("code", "deadline", "handler", "is_start_reported", "started_at", "worker")
 
-    def __init__(self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], started: float) -> None:
+    def __init__(self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], started_at: float) -> None:
         # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
         self.run = run
         self.node = node
@@ -121,13 +121,13 @@ class _Active(Holder):
         self.sensitive = handler.sensitive
         self.reported = self.interrupted = False
         self.stop = None
-        self.slot = True
-        self.waits = 0
-        self.ended = False
+        self.has_slot = True
+        self.wait_count = 0
+        self.is_finished = False
         self.handler = handler
         self.worker = worker
-        self.started = started
-        self.shown = False
+        self.started_at = started_at
+        self.is_start_reported = False
         self.deadline: float | None = None
         self.code: Any = None
 
@@ -155,16 +155,16 @@ class Executor:
         rng: random.Random,
         logger: logging.Logger,
         result_max_bytes: int = MIB,
-        take_turn: Callable[[], None] | None = None,
+        step_driver: Callable[[], None] | None = None,
     ) -> None:
-        self.owes_turn = False
+        self.owes_step = False
         self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
         self._drain_s = 0.0
-        self._take_turn = take_turn or wake
-        self._is_turning = False  # a worker is inside `step_driver`, and will take the first run that it submits
+        self._step_driver = step_driver or wake
+        self._is_stepping = False  # a worker is inside `step_driver`, and will take the first run that it submits
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
-        self.spans: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
+        self.run_times: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
         self._workers = workers
         self._handlers = handlers
         self._wake = wake
@@ -173,18 +173,20 @@ class Executor:
         self._log = logger
         self._result_max_bytes = result_max_bytes
         self._queue: deque[Run] = deque()
-        self._active: dict[JobId, _Active] = {}
+        self._active: dict[JobId, _ActiveRun] = {}
         self._off_loop_count = 0  # active runs in threads and child processes
         self._tasks: set[asyncio.Task[None]] = set()
-        self._told = False
-        self._progress: dict[JobId, tuple[Running, Progress]] = {}  # updates not yet taken; written by any thread
+        self._is_wake_pending = False
+        self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
         self.has_progress = False
-        self._mean_s = _UNKNOWN_S
+        self._mean_s = _INITIAL_MEAN_S
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._coming: set[concurrent.futures.Future[None]] = set()  # threads whose jobs are waiting to get a slot back
-        self._returns: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
+        self._resuming_threads: set[concurrent.futures.Future[None]] = (
+            set()
+        )  # threads whose jobs are waiting to get a slot back
+        self._resume_tasks: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
         self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._closed = False
@@ -195,17 +197,17 @@ class Executor:
         self._node_task = asyncio.current_task()
         self._thread_id = threading.get_ident()
         self._context = copy_context()
-        self._context.run(REPORT.set, self._on_progress)
-        self._context.run(KEEP.set, self._keep)
-        self._slots = Slots(self._loop, self._workers, self._queue, self._hire, self._wake)
-        self._coroutines = Coroutines(self._context, self._result_max_bytes)
-        self._threads: Threads | CallerThread = Threads(self._loop)
-        self._processes = Processes(self._loop, self._result_max_bytes)
+        self._context.run(ON_PROGRESS.set, self._on_progress)
+        self._context.run(ON_SAVE.set, self._save_checkpoint)
+        self._slots = Slots(self._loop, self._workers, self._queue, self._start_worker, self._wake)
+        self._coroutines = CoroutineRunner(self._context, self._result_max_bytes)
+        self._threads: JobThreadPool | CallerThread = JobThreadPool(self._loop)
+        self._processes = ProcessPool(self._loop, self._result_max_bytes)
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in the caller's thread while it waits for them. For tests."""
-        assert isinstance(self._threads, Threads)
-        caller.take_over(self._threads)
+        assert isinstance(self._threads, JobThreadPool)
+        caller.set_fallback(self._threads)
         self._threads = caller
 
     async def close(self) -> None:
@@ -215,14 +217,14 @@ class Executor:
             if timer is not None:
                 timer.cancel()
         if not self._loop.is_closed():  # coroutines on a closed loop never resume
-            await self._end_handlers()
+            await self._cancel_handlers()
         self._threads.close()
         await self._processes.close()
         self._closed = True
-        for coming in list(self._coming):
-            _let_go(coming)
+        for resumed in list(self._resuming_threads):
+            _unblock_thread(resumed)
 
-    async def _end_handlers(self) -> None:
+    async def _cancel_handlers(self) -> None:
         self._slots.close()
         for active in self._active.values():
             active.interrupted = True
@@ -230,19 +232,19 @@ class Executor:
             if not self._tasks:
                 break
             if cancels == CLOSE_CANCELS_MAX:
-                self._use_force()
+                self._enable_force_close()
             for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks, timeout=CANCEL_AGAIN_S)
-        for task in self._returns:
+            await asyncio.wait(self._tasks, timeout=CANCEL_RETRY_S)
+        for task in self._resume_tasks:
             task.cancel()
-        if self._returns:
-            await asyncio.wait(self._returns)
+        if self._resume_tasks:
+            await asyncio.wait(self._resume_tasks)
 
-    def _use_force(self) -> None:
+    def _enable_force_close(self) -> None:
         """Make the next cancellation close the coroutines that have ignored the earlier ones."""
-        self._log.warning("force-closing jobs that ignore cancellation: %s", self._names())
-        self._coroutines.by_force = True
+        self._log.warning("force-closing jobs that ignore cancellation: %s", self._describe_active_jobs())
+        self._coroutines.force_close = True
 
     def submit(self, runs: list[Run]) -> bool:
         """Queue the runs, to start in order as slots become free. Return whether one of them starts now."""
@@ -251,12 +253,12 @@ class Executor:
             if not runs:
                 return False
         self._queue += runs
-        slots, without_worker = self._slots, len(runs) - self._is_turning
-        begins, self._is_turning = self._is_turning or slots.free > 0, False
+        slots, without_worker = self._slots, len(runs) - self._is_stepping
+        starts_job, self._is_stepping = self._is_stepping or slots.free > 0, False
         while without_worker > 0 and slots.free:
-            slots.employ()
+            slots.activate_worker()
             without_worker -= 1
-        return begins
+        return starts_job
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only the jobs that are likely to finish within this time."""
@@ -267,7 +269,7 @@ class Executor:
         remaining_s = max(0.0, self._deadline - time.monotonic())
         fitting: list[Run] = []
         for run in runs:
-            total_s, *counts = self.spans.get(run.header.task, [0.0])
+            total_s, *counts = self.run_times.get(run.header.task, [0.0])
             # A task that has not run here yet starts only in the first half of the drain.
             needed_s = RUN_TIME_MARGIN * total_s / sum(counts) if any(counts) else self._drain_s / 2
             if needed_s <= remaining_s:
@@ -275,21 +277,21 @@ class Executor:
             else:
                 delay_ms = math.ceil(1000 * remaining_s)
                 self.finished.append(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
-                self._tell()
+                self._wake_once()
         return fitting
 
-    def offer_turn(self) -> bool:
+    def offer_step(self) -> bool:
         """Wake an idle worker to run the next driver step, which will likely give it a job.
 
         Return False if the executor is busy or has no idle worker.
         """
         if self._active or self._queue or not (self._slots.parked and self._slots.free):
             return False
-        self.owes_turn = True
-        self._slots.employ()
+        self.owes_step = True
+        self._slots.activate_worker()
         return True
 
-    def begin_no_more(self) -> None:
+    def clear_queue(self) -> None:
         """Drop the runs that are waiting for a slot. The node has left, so their jobs will run elsewhere."""
         self._queue.clear()
 
@@ -301,18 +303,18 @@ class Executor:
         """
         active = self._active.get(job)
         if active is None:
-            for place, run in enumerate(self._queue):
+            for index, run in enumerate(self._queue):
                 if run.job == job:
-                    del self._queue[place]
+                    del self._queue[index]
                     self.finished.append(RunReport(job, run.attempt, Disposition.CANCELLED, _CANCELLED))
-                    self._tell()
+                    self._wake_once()
                     break
             return True
         in_thread = active.handler.mode == "thread"
         if active.stop is None:
             active.stop = Status.CANCELLED
             if not in_thread:
-                self._arm(self._interrupt(active))
+                self._arm_timer(self._cancel_worker(active))
         return not in_thread or active.handler.polls_stop
 
     def interrupt(self, job: JobId) -> bool:
@@ -326,38 +328,40 @@ class Executor:
             for run in [run for run in self._queue if run.job == job]:
                 self._queue.remove(run)
                 self.finished.append(interrupted_report(run, has_started=False))
-                self._tell()
+                self._wake_once()
             return True
         if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
-            active.deadline = time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_AGAIN_S
-            self._arm(active.deadline)
+            active.deadline = time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_RETRY_S
+            self._arm_timer(active.deadline)
         elif active.handler.mode == "thread":
             self._log.warning(
                 "! %s is still running in a thread, which cannot be interrupted. It may start again on another node "
                 "before this process has exited, and exceed its limits. Raise drain_timeout to let it finish",
-                _name(active.run),
+                _describe_job(active.run),
             )
             return False
         if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
             active.interrupted = True
             self.cancel(job)
         if self._force_timer is None:
-            self._force_timer = self._loop.call_later((CLOSE_CANCELS_MAX - 0.5) * CANCEL_AGAIN_S, self._use_force)
+            self._force_timer = self._loop.call_later(
+                (CLOSE_CANCELS_MAX - 0.5) * CANCEL_RETRY_S, self._enable_force_close
+            )
         return True
 
-    def renew_children(self) -> None:
+    def restart_children(self) -> None:
         """Replace the child processes after a code reload. Busy ones finish their current job first."""
-        self._processes.renew()
+        self._processes.restart_children()
 
     def take_started(self) -> list[JobId]:
         """Return and clear the newly started jobs. Jobs that succeeded without suspending are not listed."""
         taken, self.started = self.started, []
-        self._told = False
+        self._is_wake_pending = False
         return taken
 
     def take_finished(self) -> list[RunReport]:
         taken, self.finished = self.finished, []
-        self._told = False
+        self._is_wake_pending = False
         return taken
 
     def take_progress(self) -> dict[JobId, Progress]:
@@ -365,66 +369,64 @@ class Executor:
         if not self.has_progress:
             return {}
         with self._progress_lock:
-            told, self._progress = self._progress, {}
-        self.has_progress = self._told = False
+            updates, self._progress = self._progress, {}
+        self.has_progress = self._is_wake_pending = False
         return {
-            job: veiled_progress(progress, active.run.params, active.handler.sensitive)
+            job: redact_progress(progress, active.run.params, active.handler.sensitive)
             if active.handler.sensitive
             else progress
-            for job, (running, progress) in told.items()
+            for job, (running, progress) in updates.items()
             if (active := self._active.get(job)) is not None and active is running
         }
 
-    def _keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
+    def _save_checkpoint(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
         """Ask the job's primary to store a checkpoint. Implements `SaveCallback`."""
-        kept = pending_save()
+        future = pending_save()
         if self._active.get(running.run.job) is not running:
-            kept.set_result(COUNTS_NO_MORE)
-            return kept
+            future.set_result(RUN_IS_STALE)
+            return future
 
-        def answered(asked: concurrent.futures.Future[Answer]) -> None:
-            error = concurrent.futures.CancelledError() if asked.cancelled() else asked.exception()
+        def on_answer(request: concurrent.futures.Future[Answer]) -> None:
+            error = concurrent.futures.CancelledError() if request.cancelled() else request.exception()
             if error is not None:
-                kept.set_exception(error)
-            elif (answer := asked.result()) == ActionResult(True):
+                future.set_exception(error)
+            elif (answer := request.result()) == ActionResult(True):
                 running.run.checkpoint = state
-                kept.set_result("")
+                future.set_result("")
             else:
-                kept.set_result(
-                    f"{COUNTS_NO_MORE} ({answer.detail})" if isinstance(answer, Refused) else COUNTS_NO_MORE
-                )
+                future.set_result(f"{RUN_IS_STALE} ({answer.detail})" if isinstance(answer, Refused) else RUN_IS_STALE)
 
-        self._node.ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(answered)
-        return kept
+        self._node.ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(on_answer)
+        return future
 
-    def _on_progress(self, running: Running, progress: Progress) -> None:
+    def _on_progress(self, running: RunningJob, progress: Progress) -> None:
         with self._progress_lock:
             is_first = not self._progress
             self._progress[running.run.job] = running, progress
         if is_first:
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._loop.call_later, PROGRESS_S, self._tell_progress)
+                self._loop.call_soon_threadsafe(self._loop.call_later, PROGRESS_INTERVAL_S, self._flag_progress)
 
-    def _tell_progress(self) -> None:
+    def _flag_progress(self) -> None:
         self.has_progress = True
-        self._tell()
+        self._wake_once()
 
     def capacity(self) -> int:
         """Return how many unfinished jobs this executor wants to be assigned."""
-        return self._workers + self._slots.waiting_count + self.ahead()
+        return self._workers + self._slots.waiting_count + self.prefetch_count()
 
     @property
     def waiting_count(self) -> int:
         """The number of running jobs that are waiting for another job's result."""
         return self._slots.waiting_count
 
-    def ahead(self) -> int:
+    def prefetch_count(self) -> int:
         """Return how many jobs to request beyond the number of slots. This is 0 unless jobs are short."""
-        if self._mean_s < SHORT_S and not self._off_loop_count:
+        if self._mean_s < SHORT_JOB_S and not self._off_loop_count:
             oldest = next(iter(self._active.values())) if self._active else None
-            if oldest is None or time.monotonic() - oldest.started < SHORT_S:
-                window = WINDOW_PER_WORKER
-                while window < WINDOW_MAX and 2 * window * self._mean_s < AHEAD_S:
+            if oldest is None or time.monotonic() - oldest.started_at < SHORT_JOB_S:
+                window = PREFETCH_PER_WORKER
+                while window < PREFETCH_PER_WORKER_MAX and 2 * window * self._mean_s < PREFETCH_TARGET_S:
                     window *= 2
                 return window * self._workers
         return 0
@@ -437,7 +439,7 @@ class Executor:
     @property
     def is_in_job(self) -> bool:
         """Whether the calling code is a job of this executor, on the loop or in a thread."""
-        return self._mine() is not None
+        return self._current_run() is not None
 
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""
@@ -446,26 +448,28 @@ class Executor:
             return ""
         if active.handler.mode == "process":
             return "No stack is available: the job runs in a child process."
-        told = stacks.of_thread(active.code) if isinstance(active.code, int) else stacks.of_coroutine(active.code)
-        return told or "No stack is available: the job has just started or finished."
+        text = (
+            stacks.format_thread(active.code) if isinstance(active.code, int) else stacks.format_coroutine(active.code)
+        )
+        return text or "No stack is available: the job has just started or finished."
 
-    def who(self) -> str | None:
+    def describe_current_job(self) -> str | None:
         """Return a description of the job that occupies the loop right now, or None. Safe from any thread."""
-        run = self._coroutines.on_loop
-        return None if run is None else _name(run)
+        run = self._coroutines.current_run
+        return None if run is None else _describe_job(run)
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
-    def _hire(self) -> None:
+    def _start_worker(self) -> None:
         # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
         task = WorkerTask(self._work(), loop=self._loop, name="zhero-worker", context=self._context)
         self._tasks.add(task)
-        task.add_done_callback(self._worker_ended)
+        task.add_done_callback(self._on_worker_done)
 
-    def _worker_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_worker_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if self.owes_turn:
-            self.owes_turn = False
+        if self.owes_step:
+            self.owes_step = False
             self._wake()
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):  # a bug in zhero; the loop has already seen any other BaseException
@@ -475,101 +479,106 @@ class Executor:
         worker = asyncio.current_task()
         assert isinstance(worker, WorkerTask)
         queue, slots, monotonic = self._queue, self._slots, time.monotonic
-        counted: Handler | None = None  # the handler whose histogram is cached below
-        spans: list[float] = []
-        shortest_s, done = _SPANS_S[0], Disposition.DONE
-        begin, go_on = self._coroutines.begin, self._coroutines.go_on
-        slot = True
-        worker.begin()
+        last_handler: Handler | None = None  # the handler whose histogram is cached below
+        histogram: list[float] = []
+        shortest_s, done = _BUCKET_BOUNDS_S[0], Disposition.DONE
+        start, resume = self._coroutines.start, self._coroutines.resume
+        has_slot = True
+        worker.record_baseline()
         try:
-            now = turned = monotonic()
+            now = yielded_at = monotonic()
             while True:
-                if self.owes_turn:
+                if self.owes_step:
                     has_reports = bool(self.finished)
-                    self.owes_turn, self._is_turning = False, not queue
+                    self.owes_step, self._is_stepping = False, not queue
                     try:
-                        self._take_turn()
+                        self._step_driver()
                     finally:
-                        self._is_turning = False
+                        self._is_stepping = False
                     if queue:
                         if has_reports:
-                            await _one_turn()  # let callers that awaited the last job resume before the next one starts
-                        now = turned = monotonic()
+                            await (
+                                _yield_to_loop()
+                            )  # let callers that awaited the last job resume before the next one starts
+                        now = yielded_at = monotonic()
                     continue
-                if slots.returning or not queue:
-                    slot = False
+                if slots.resuming or not queue:
+                    has_slot = False
                     slots.release()
                     if len(slots.parked) >= self._workers:
                         return
                     await slots.park()
-                    slot = True
-                    now = turned = monotonic()
+                    has_slot = True
+                    now = yielded_at = monotonic()
                     continue
                 run = queue.popleft()
                 handler = self._handlers.get(run.header.task)
                 if handler is None:
-                    self._refuse(run)
+                    self._report_missing_task(run)
                     continue
-                active = self._active[run.job] = _Active(run, self._node, handler, worker, now)
+                active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, now)
                 if handler.timeout_ms is not None:
                     active.deadline = now + handler.timeout_ms / 1000
-                    self._arm(active.deadline)
+                    self._arm_timer(active.deadline)
                 try:
                     if handler.mode == "async":
-                        begun = begin(active, handler.call)
-                        if isinstance(begun, Suspended):
-                            active.code = begun.coroutine
-                            self._show(active)
-                            ending = await go_on(begun, run)
+                        first_step = start(active, handler.call)
+                        if isinstance(first_step, Suspended):
+                            active.code = first_step.coroutine
+                            self._report_started(active)
+                            result = await resume(first_step, run)
                         else:
-                            ending = begun
+                            result = first_step
                     else:
-                        self._show(active)
-                        ending = await self._run_elsewhere(active)
+                        self._report_started(active)
+                        result = await self._run_off_loop(active)
                 except GeneratorExit:  # this coroutine is being torn down with its loop
                     raise
                 except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
-                    self._report(active, raised(error))
+                    self._report_finished(active, result_from_exception(error))
                     raise
                 except BaseException as error:
                     if self._closing:
                         raise
-                    ending = raised(error)
+                    result = result_from_exception(error)
                 finally:
                     del self._active[run.job]
-                    active.ended = True
-                    if not active.slot:
-                        slot = slots.end(active)
+                    active.is_finished = True
+                    if not active.has_slot:
+                        has_slot = slots.finish_run(active)
                 now = monotonic()
-                taken_s = now - active.started
-                self._mean_s += (taken_s - self._mean_s) * _MEAN_WEIGHT
-                if handler is not counted:
-                    counted, spans = handler, self.spans.setdefault(handler.name, [0.0] * (len(_SPANS_S) + 2))
-                spans[0] += taken_s
-                if taken_s <= shortest_s:
-                    spans[1] += 1
+                elapsed_s = now - active.started_at
+                self._mean_s += (elapsed_s - self._mean_s) * _MEAN_WEIGHT
+                if handler is not last_handler:
+                    last_handler, histogram = (
+                        handler,
+                        self.run_times.setdefault(handler.name, [0.0] * (len(_BUCKET_BOUNDS_S) + 2)),
+                    )
+                histogram[0] += elapsed_s
+                if elapsed_s <= shortest_s:
+                    histogram[1] += 1
                 else:
-                    spans[1 + bisect_left(_SPANS_S, taken_s)] += 1
-                if not (queue or self._told or self._active):
-                    self._told = self.owes_turn = True
-                if type(ending) is Outcome and ending.failure is None and active.stop is None:
-                    self.finished.append(RunReport(run.job, run.attempt, done, ending))
-                    if not self._told:
-                        self._tell()
+                    histogram[1 + bisect_left(_BUCKET_BOUNDS_S, elapsed_s)] += 1
+                if not (queue or self._is_wake_pending or self._active):
+                    self._is_wake_pending = self.owes_step = True
+                if type(result) is Outcome and result.failure is None and active.stop is None:
+                    self.finished.append(RunReport(run.job, run.attempt, done, result))
+                    if not self._is_wake_pending:
+                        self._wake_once()
                 else:
-                    self._report(active, ending)
+                    self._report_finished(active, result)
                 # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
                 # an undelivered cancellation, which would hit the next job.
-                if not slot or worker.cancelling() or not worker.is_untouched():
+                if not has_slot or worker.cancelling() or not worker.is_untouched():
                     return
-                if now - turned > BURST_S and not self.owes_turn:
-                    await _one_turn()
-                    now = turned = monotonic()
+                if now - yielded_at > BURST_S and not self.owes_step:
+                    await _yield_to_loop()
+                    now = yielded_at = monotonic()
         finally:
-            if slot:
+            if has_slot:
                 slots.release()
 
-    async def _run_elsewhere(self, active: _Active) -> Ending:
+    async def _run_off_loop(self, active: _ActiveRun) -> CallResult:
         """Run a job in a thread or in a child process."""
         run, handler = active.run, active.handler
         self._off_loop_count += 1
@@ -578,82 +587,82 @@ class Executor:
                 context = self._context.copy()
                 context.run(RUNNING.set, active)
                 work = partial(_in_thread, active, self._result_max_bytes)
-                attempt = await self._threads.run(work, context)
-                if isinstance(attempt, Outcome | Raised):
-                    return attempt
+                thread_result = await self._threads.run(work, context)
+                if isinstance(thread_result, Outcome | Raised):
+                    return thread_result
                 active.handler = replace(handler, mode="async")  # from here on it can be cancelled
-                active.code = attempt
+                active.code = thread_result
                 if active.stop is not None:
-                    self._arm(self._interrupt(active))
-                return await self._coroutines.finish(attempt, context, run)
+                    self._arm_timer(self._cancel_worker(active))
+                return await self._coroutines.finish(thread_result, context, run)
             if handler.source is None:
                 return Raised(
                     Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import"), "dead"
                 )
-            return await self._processes.run(handler.source, active, self._on_progress, self._keep)
+            return await self._processes.run(handler.source, active, self._on_progress, self._save_checkpoint)
         finally:
             self._off_loop_count -= 1
 
     # --- reports --------------------------------------------------------------------------------------------------
 
-    def _tell(self) -> None:
-        if not self._told:
-            self._told = True
+    def _wake_once(self) -> None:
+        if not self._is_wake_pending:
+            self._is_wake_pending = True
             self._wake()
 
-    def _show(self, active: _Active) -> None:
-        active.shown = True
+    def _report_started(self, active: _ActiveRun) -> None:
+        active.is_start_reported = True
         self.started.append(active.run.job)
-        self._tell()
+        self._wake_once()
 
-    def _refuse(self, run: Run) -> None:
+    def _report_missing_task(self, run: Run) -> None:
         """Dead-letter a job whose task was removed while the job was queued here."""
-        why = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
-        finished = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED, failure=why))
+        failure = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
+        finished = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED, failure=failure))
         report_run(run, finished)
         self.finished.append(finished)
-        self._tell()
+        self._wake_once()
 
-    def _report(self, active: _Active, ending: Ending) -> None:
+    def _report_finished(self, active: _ActiveRun, result: CallResult) -> None:
         run, stop = active.run, active.stop
-        if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(ending, Raised):
-            self._log.warning("%s timed out, but its thread keeps running", _name(run))
-        if active.interrupted or (stop is None and self._is_cancelled_with_loop(ending)):
+        if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(result, Raised):
+            self._log.warning("%s timed out, but its thread keeps running", _describe_job(run))
+        if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
             # Whatever it returned or raised, it was not allowed to finish.
-            self._log.info("· %s was interrupted because the node is stopping", _name(run))
+            self._log.info("· %s was interrupted because the node is stopping", _describe_job(run))
             finished = interrupted_report(run, has_started=True)
         else:
-            finished = active.handler.verdict(run, ending, stop, self._rng)
+            finished = active.handler.decide_disposition(run, result, stop, self._rng)
         if finished.disposition is Disposition.DONE and finished.outcome.failure is not None:
             self._log.warning(
                 "! %s succeeded, but its result was dropped: %s",
-                _name(run),
+                _describe_job(run),
                 printable(finished.outcome.failure.message),
             )
-        if not (active.reported or (isinstance(ending, Raised) and ending.reported)):
+        if not (active.reported or (isinstance(result, Raised) and result.reported)):
             report_run(run, finished)
-        if not active.shown and finished.disposition is not Disposition.DONE:
-            self._show(active)
+        if not active.is_start_reported and finished.disposition is not Disposition.DONE:
+            self._report_started(active)
         self.finished.append(finished)
-        self._tell()
+        self._wake_once()
 
-    def _is_cancelled_with_loop(self, ending: Ending) -> bool:
+    def _is_cancelled_with_loop(self, result: CallResult) -> bool:
         """Return whether `asyncio.run` has cancelled all tasks. A worker can notice before the node's task does."""
-        is_cancelled = isinstance(ending, Raised) and ending.failure.kind == "CancelledError"
+        is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
     # --- deadlines ------------------------------------------------------------------------------------------------
 
-    def _arm(self, at: float) -> None:
+    def _arm_timer(self, at: float) -> None:
         """Make sure that deadlines are checked no later than `at`."""
         if self._timer is not None:
             if self._timer_at <= at:
                 return
             self._timer.cancel()
         self._timer_at = at
-        self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._look)
+        self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._check_deadlines)
 
-    def _look(self) -> None:
+    def _check_deadlines(self) -> None:
         """Cancel the runs whose deadline has passed, and set the timer for the next deadline."""
         self._timer = None
         now = time.monotonic()
@@ -663,20 +672,20 @@ class Executor:
             deadline = active.deadline
             if deadline is not None and deadline <= now:
                 active.stop = active.stop or Status.TIMED_OUT
-                deadline = self._interrupt(active)
+                deadline = self._cancel_worker(active)
             if deadline is not None:
                 earliest = min(earliest, deadline)
         if earliest < math.inf:
-            self._arm(earliest)
+            self._arm_timer(earliest)
 
-    def _interrupt(self, active: _Active) -> float:
+    def _cancel_worker(self, active: _ActiveRun) -> float:
         """Cancel the worker of a run. Return the time at which to cancel it again if it is still running."""
         active.worker.cancel()
-        active.deadline = time.monotonic() + CANCEL_AGAIN_S
+        active.deadline = time.monotonic() + CANCEL_RETRY_S
         return active.deadline
 
-    def _names(self) -> str:
-        return ", ".join(_name(active.run) for active in self._active.values())
+    def _describe_active_jobs(self) -> str:
+        return ", ".join(_describe_job(active.run) for active in self._active.values())
 
     # --- waiting for other jobs -----------------------------------------------------------------------------------
 
@@ -685,16 +694,16 @@ class Executor:
 
         If several tasks of one job wait at once, the job takes a slot again when the last of them is done.
         """
-        active = self._mine()
+        active = self._current_run()
         return nullcontext() if active is None else self._without_slot(active)
 
     @asynccontextmanager
-    async def _without_slot(self, active: Holder) -> AsyncGenerator[None]:
-        self._slots.give_back(active)
+    async def _without_slot(self, active: SlotHolder) -> AsyncGenerator[None]:
+        self._slots.begin_wait(active)
         try:
             yield
         finally:
-            await self._slots.take_back(active)
+            await self._slots.end_wait(active)
 
     @contextmanager
     def waiting_sync(self) -> Generator[None]:
@@ -705,58 +714,58 @@ class Executor:
         """
         if threading.get_ident() == self._thread_id and self._loop.is_running():
             raise RuntimeError("waiting here would block the event loop: await instead")
-        active = self._mine()
+        active = self._current_run()
         if active is None:
             yield
             return
-        self._loop.call_soon_threadsafe(self._slots.give_back, active)
+        self._loop.call_soon_threadsafe(self._slots.begin_wait, active)
         try:
             yield
         finally:
-            self._come_back(active)
+            self._wait_for_slot(active)
 
-    def _come_back(self, active: Holder) -> None:
+    def _wait_for_slot(self, active: SlotHolder) -> None:
         """Block the calling thread until its job has a slot again. An abandoned job continues without one."""
-        coming: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._coming.add(coming)  # before checking `_closed`, so that a concurrent `close` cannot miss it
+        resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
         try:
             if not self._closed:
-                self._loop.call_soon_threadsafe(self._take_back, active, coming)
-                coming.result()
+                self._loop.call_soon_threadsafe(self._reacquire_slot, active, resumed)
+                resumed.result()
         except RuntimeError:  # the loop is closed
             pass
         finally:
-            self._coming.discard(coming)
+            self._resuming_threads.discard(resumed)
 
-    def _take_back(self, active: Holder, coming: concurrent.futures.Future[None]) -> None:
+    def _reacquire_slot(self, active: SlotHolder, resumed: concurrent.futures.Future[None]) -> None:
         if self._closing:
-            _let_go(coming)
+            _unblock_thread(resumed)
             return
-        task = self._loop.create_task(self._slots.take_back(active), name="zhero-return")
-        self._returns.add(task)
-        task.add_done_callback(self._returns.discard)
-        task.add_done_callback(lambda _: _let_go(coming))
+        task = self._loop.create_task(self._slots.end_wait(active), name="zhero-return")
+        self._resume_tasks.add(task)
+        task.add_done_callback(self._resume_tasks.discard)
+        task.add_done_callback(lambda _: _unblock_thread(resumed))
 
-    def _mine(self) -> Holder | None:
+    def _current_run(self) -> SlotHolder | None:
         """Return the run that the calling code belongs to, if it is active in this executor."""
         running = RUNNING.get(None)
-        return running if isinstance(running, Holder) and self._active.get(running.run.job) is running else None
+        return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
 
 
-def _in_thread(active: _Active, result_max_bytes: int) -> Attempt:
+def _in_thread(active: _ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
     active.code = threading.get_ident()
-    return attempted(active.handler.call, active.run.params, result_max_bytes)
+    return call_task(active.handler.call, active.run.params, result_max_bytes)
 
 
-def _name(run: Run) -> str:
+def _describe_job(run: Run) -> str:
     return printable(f"job {display_id(run.job, run.header.key)} ({run.header.task})")
 
 
-def _let_go(coming: concurrent.futures.Future[None]) -> None:
-    if not coming.done():
-        coming.set_result(None)
+def _unblock_thread(resumed: concurrent.futures.Future[None]) -> None:
+    if not resumed.done():
+        resumed.set_result(None)
 
 
 @types.coroutine
-def _one_turn() -> Generator[None, None, None]:
+def _yield_to_loop() -> Generator[None, None, None]:
     yield

@@ -10,7 +10,7 @@ from typing import Any
 
 from ...errors import NotRunning
 
-_THREADS = ("threading", "queue")
+_THREAD_MODULES = ("threading", "queue")
 
 
 def refuse_greenlets() -> None:
@@ -20,7 +20,7 @@ def refuse_greenlets() -> None:
         NotRunning: gevent or eventlet has patched the threading modules.
     """
     gevent: Any = sys.modules.get("gevent.monkey")
-    if gevent is not None and any(map(gevent.is_module_patched, _THREADS)):
+    if gevent is not None and any(map(gevent.is_module_patched, _THREAD_MODULES)):
         raise NotRunning(
             "gevent has replaced threads with greenlets, but zhero needs real threads: run gunicorn with "
             "`-k gthread`, or in your own program call `monkey.patch_all(thread=False, select=False, queue=False)`"

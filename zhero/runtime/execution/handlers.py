@@ -43,7 +43,7 @@ TRACEBACK_MAX_BYTES = 16 * 1024
 MESSAGE_MAX_LENGTH = 4 * 1024
 """Length limit of an exception message, in characters. The beginning is kept."""
 
-_OUR_MODULES = f"{__name__.partition('.')[0]}."
+_PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Backoff:
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class TaskSource:
     """The location from which a child process imports a task.
 
     Attributes:
@@ -116,13 +116,13 @@ class Raised:
     """
 
     failure: Failure
-    then: Literal["retry", "snooze", "rest", "dead"] = "retry"
+    action: Literal["retry", "snooze", "rest", "dead"] = "retry"
     status: Status = Status.FAILED
     delay_ms: int | None = None
     reported: bool = False
 
 
-class Final(BaseException):
+class NonRetryable(BaseException):
     """A wrapper for an exception that the task's options exclude from retries.
 
     Attributes:
@@ -136,9 +136,9 @@ class Final(BaseException):
         self.status = status
 
 
-Ending = Outcome | Raised
+CallResult = Outcome | Raised
 """The result of a task call. An `Outcome` here always means success."""
-Attempt = Ending | Awaitable[Any]
+ResultOrAwaitable = CallResult | Awaitable[Any]
 """The result of calling a plain function, which returns an awaitable if it wraps a coroutine function."""
 
 
@@ -165,45 +165,45 @@ class Handler:
     timeout_ms: int | None
     retries: int
     backoff: Backoff
-    source: Source | None
+    source: TaskSource | None
     sensitive: tuple[str, ...] = ()
     zone: str = ""
     polls_stop: bool = False
 
-    def verdict(self, run: Run, ending: Ending, stop: Status | None, rng: random.Random) -> RunReport:
+    def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
         """Decide what happens to a job after a run, and return the report for its primary.
 
         Args:
             stop: Why the run was asked to stop, or None. After CANCELLED, a returned value still counts as success, and
                 an exception cancels the job. After TIMED_OUT, the result is ignored.
         """
-        if self.sensitive and ending.failure is not None:
-            ending = replace(ending, failure=_veiled(ending.failure, run.params, self.sensitive))
+        if self.sensitive and result.failure is not None:
+            result = replace(result, failure=redact_failure(result.failure, run.params, self.sensitive))
         if stop is Status.TIMED_OUT:
-            trace = ending.failure.traceback if isinstance(ending, Raised) and self.mode == "async" else ""
+            trace = result.failure.traceback if isinstance(result, Raised) and self.mode == "async" else ""
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
-            ending = Raised(Failure("JobTimedOut", text, trace), status=Status.TIMED_OUT)
-        if isinstance(ending, Outcome):
-            return RunReport(run.job, run.attempt, Disposition.DONE, ending)
+            result = Raised(Failure("JobTimedOut", text, trace), status=Status.TIMED_OUT)
+        if isinstance(result, Outcome):
+            return RunReport(run.job, run.attempt, Disposition.DONE, result)
         if stop is Status.CANCELLED:
-            why = None if ending.failure.kind == "CancelledError" else ending.failure
-            return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=why))
-        outcome = Outcome(ending.status, failure=ending.failure)
-        if ending.then in ("snooze", "rest"):
-            rests = ending.then == "rest"
-            return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, ending.delay_ms or 0, rests)
+            cause = None if result.failure.kind == "CancelledError" else result.failure
+            return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))
+        outcome = Outcome(result.status, failure=result.failure)
+        if result.action in ("snooze", "rest"):
+            pauses_limits = result.action == "rest"
+            return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, result.delay_ms or 0, pauses_limits)
         step = run.header.step
         retries = self.retries if step is None or step.retries is None else step.retries
-        if ending.then == "dead" or run.tries > retries:
+        if result.action == "dead" or run.tries > retries:
             return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
-        delay_ms = self.backoff.wait_ms(run.tries, rng) if ending.delay_ms is None else ending.delay_ms
+        delay_ms = self.backoff.wait_ms(run.tries, rng) if result.delay_ms is None else result.delay_ms
         return RunReport(run.job, run.attempt, Disposition.RETRY, outcome, delay_ms)
 
 
 # --- the current job --------------------------------------------------------------------------------------------------
 
 
-class Running:
+class RunningJob:
     """The state of a run in progress.
 
     Attributes:
@@ -224,19 +224,19 @@ class Running:
         self.reported = self.interrupted = False
         self.stop: Status | None = None
 
-    def veil(self) -> Veil | None:
+    def redactor(self) -> Veil | None:
         """Return the redactor for the sensitive arguments of this run, or None if it has none."""
         if not self.sensitive:
             return None
-        values = decoded(self.run.params)
+        values = decode_params(self.run.params)
         return None if isinstance(values, Raised) else Veil(values, self.sensitive)
 
 
-Report = Callable[[Running, Progress], None]
+ProgressCallback = Callable[[RunningJob, Progress], None]
 """A function that receives a run's progress. It may be called from any thread, at any rate."""
 
 
-Keep = Callable[[Running, bytes], "concurrent.futures.Future[str]"]
+SaveCallback = Callable[[RunningJob, bytes], "concurrent.futures.Future[str]"]
 """A function that stores a run's checkpoint. Its future resolves to an error message, or to "" on success."""
 
 
@@ -275,9 +275,9 @@ class Context:
     number: int
     enqueued_at_ms: int
     node: Any
-    _running: Running = field(repr=False, compare=False)
-    _report: Report | None = field(default=None, repr=False, compare=False)
-    _keep: Keep | None = field(default=None, repr=False, compare=False)
+    _running: RunningJob = field(repr=False, compare=False)
+    _on_progress: ProgressCallback | None = field(default=None, repr=False, compare=False)
+    _on_save: SaveCallback | None = field(default=None, repr=False, compare=False)
 
     @property
     def token(self) -> tuple[int, int]:
@@ -339,7 +339,7 @@ class Context:
             ParamsInvalid: The state cannot be encoded or is too large.
             NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
-        _check_kept(await asyncio.wrap_future(self._to_keep(state)))
+        _raise_if_not_saved(await asyncio.wrap_future(self._request_save(state)))
 
     def save_sync(self, state: object) -> None:
         """Save a checkpoint from a plain function, and block until it is replicated. See `save`.
@@ -351,18 +351,18 @@ class Context:
             ParamsInvalid: The state cannot be encoded or is too large.
             NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
-        future, node = self._to_keep(state), self._running.node
-        _check_kept(future.result() if node is None else node.wait(future, None))
+        future, node = self._request_save(state), self._running.node
+        _raise_if_not_saved(future.result() if node is None else node.wait(future, None))
 
-    def _to_keep(self, state: object) -> concurrent.futures.Future[str]:
+    def _request_save(self, state: object) -> concurrent.futures.Future[str]:
         data = encode(state, "state")
         if len(data) > CHECKPOINT_MAX_BYTES:
             raise ParamsInvalid(
                 f"state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: store it elsewhere and save its key"
             )
-        if self._keep is None:
+        if self._on_save is None:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
-        return self._keep(self._running, data)
+        return self._on_save(self._running, data)
 
     def progress(self, done: int, total: int = 0, text: str = "") -> None:
         """Report the job's progress. `node.job(id)`, job lists and `zhero job` show it while the job runs.
@@ -385,20 +385,20 @@ class Context:
                 )
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ParamsInvalid(f"progress: text={text!r}: give a string")
-        if self._report is not None:
-            said = _sound(text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
-            self._report(self._running, Progress(int(done), int(total), said))
+        if self._on_progress is not None:
+            clean_text = escape_surrogates(text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
+            self._on_progress(self._running, Progress(int(done), int(total), clean_text))
 
 
-RUNNING: ContextVar[Running] = ContextVar("zhero_running")
+RUNNING: ContextVar[RunningJob] = ContextVar("zhero_running")
 """The current job. It is set in each job's context, so asyncio tasks that the job starts inherit it."""
-REPORT: ContextVar[Report] = ContextVar("zhero_report")
+ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
-KEEP: ContextVar[Keep] = ContextVar("zhero_keep")
+ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
 """The context during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
-PROGRESS_S = 0.25
+PROGRESS_INTERVAL_S = 0.25
 """Minimum time between the progress updates that are sent for a run."""
 
 
@@ -412,17 +412,17 @@ def pending_save() -> concurrent.futures.Future[str]:
     return future
 
 
-def _check_kept(why_not: str) -> None:
-    if why_not:
-        raise NotRunning(why_not)
+def _raise_if_not_saved(error: str) -> None:
+    if error:
+        raise NotRunning(error)
 
 
-def redacted(text: str) -> str:
+def redact_current(text: str) -> str:
     """Return the text without the sensitive values of the current job and of the current `task.run()` call."""
     inline = INLINE.get(None)
     for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
-        if running is not None and (veil := running.veil()) is not None:
-            text = veil.over(text)
+        if running is not None and (redactor := running.redactor()) is not None:
+            text = redactor.over(text)
     return text
 
 
@@ -442,8 +442,8 @@ def current_or_none() -> Context | None:
         run.enqueued_at_ms,
         running.node,
         running,
-        REPORT.get(None),
-        KEEP.get(None),
+        ON_PROGRESS.get(None),
+        ON_SAVE.get(None),
     )
 
 
@@ -474,33 +474,33 @@ def current() -> Context:
 # --- results of task calls --------------------------------------------------------------------------------------------
 
 
-def attempted(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> Attempt:
+def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
     """Decode the arguments, call a plain function and encode its result. Never raise.
 
     If the function returns an awaitable, return that unchanged.
     """
-    values = decoded(params)
+    values = decode_params(params)
     if isinstance(values, Raised):
         return values
     try:
         value = call(values)
     except BaseException as error:
-        return raised(error)
-    return value if hasattr(value, "__await__") else returned(value, result_max_bytes)
+        return result_from_exception(error)
+    return value if hasattr(value, "__await__") else result_from_value(value, result_max_bytes)
 
 
-def decoded(params: bytes) -> dict[str, Any] | Raised:
+def decode_params(params: bytes) -> dict[str, Any] | Raised:
     """Decode a run's arguments. If they are invalid, dead-letter the job, because a retry would not help."""
     try:
         values = decode(params)
     except ParamsInvalid as error:
-        return Raised(failure(error), "dead")
+        return Raised(failure_from_exception(error), "dead")
     if not isinstance(values, dict):
         return Raised(Failure("ParamsInvalid", f"params are a {type(values).__name__}, not a dict"), "dead")
     return values  # pyright: ignore[reportUnknownVariableType]  # the keys are parameter names
 
 
-def returned(value: object, result_max_bytes: int) -> Ending:
+def result_from_value(value: object, result_max_bytes: int) -> CallResult:
     """Encode a task's return value.
 
     If it cannot be encoded or is too large, the job still succeeds, because its work is done. The outcome then has a
@@ -521,94 +521,98 @@ def returned(value: object, result_max_bytes: int) -> Ending:
     return Outcome(Status.SUCCEEDED, result)
 
 
-def raised(error: BaseException) -> Raised:
+def result_from_exception(error: BaseException) -> Raised:
     """Convert an exception from a task into a result, honoring `Retry`, `Snooze` and `Discard`."""
-    if isinstance(error, Final):
-        return Raised(failure(error.error), "dead", error.status)
+    if isinstance(error, NonRetryable):
+        return Raised(failure_from_exception(error.error), "dead", error.status)
     try:
         if isinstance(error, Retry):
-            return Raised(failure(error), delay_ms=None if error.run_in is None else span_ms(error.run_in))
+            return Raised(
+                failure_from_exception(error), delay_ms=None if error.run_in is None else delay_to_ms(error.run_in)
+            )
         if isinstance(error, Snooze):
-            then: Literal["snooze", "rest"] = "rest" if isinstance(error, TooMany) else "snooze"
-            return Raised(failure(error), then, delay_ms=span_ms(error.run_in))
-    except ValueError as wrong:
-        return Raised(Failure(type(error).__name__, str(wrong), failure(error).traceback), "dead")
+            action: Literal["snooze", "rest"] = "rest" if isinstance(error, TooMany) else "snooze"
+            return Raised(failure_from_exception(error), action, delay_ms=delay_to_ms(error.run_in))
+    except ValueError as invalid_delay:
+        return Raised(
+            Failure(type(error).__name__, str(invalid_delay), failure_from_exception(error).traceback), "dead"
+        )
     if isinstance(error, ParamsUnfit):
         return Raised(Failure("ParamsInvalid", str(error)), "dead")
     if isinstance(error, Discard):
-        return Raised(failure(error), "dead", Status.DISCARDED)
-    return Raised(failure(error))
+        return Raised(failure_from_exception(error), "dead", Status.DISCARDED)
+    return Raised(failure_from_exception(error))
 
 
-def span_ms(span: float | timedelta) -> int:
+def delay_to_ms(run_in: float | timedelta) -> int:
     """Convert the `run_in` of a `Retry` or `Snooze` to milliseconds, rounding up.
 
     Raises:
         ValueError: The value is not a duration, is negative, or exceeds ten years.
     """
-    if isinstance(span, timedelta):
-        span_ms = -(-span // timedelta(milliseconds=1))
-    elif isinstance(span, bool) or not isinstance(span, int | float) or not math.isfinite(span):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
-        raise ValueError(f"run_in={span!r} is not a duration: give seconds as a number, or a timedelta")
+    if isinstance(run_in, timedelta):
+        delay_ms = -(-run_in // timedelta(milliseconds=1))
+    elif isinstance(run_in, bool) or not isinstance(run_in, int | float) or not math.isfinite(run_in):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
+        raise ValueError(f"run_in={run_in!r} is not a duration: give seconds as a number, or a timedelta")
     else:
         # Round to six digits first, so that floating-point error does not add a millisecond.
-        span_ms = math.ceil(round(min(max(span, -1), DURATION_MAX_MS) * 1000, 6))
-    if not 0 <= span_ms <= DURATION_MAX_MS:
-        raise ValueError(f"run_in={span!r} must be between 0 and ten years")
-    return span_ms
+        delay_ms = math.ceil(round(min(max(run_in, -1), DURATION_MAX_MS) * 1000, 6))
+    if not 0 <= delay_ms <= DURATION_MAX_MS:
+        raise ValueError(f"run_in={run_in!r} must be between 0 and ten years")
+    return delay_ms
 
 
-def failure(error: BaseException) -> Failure:
+def failure_from_exception(error: BaseException) -> Failure:
     """Convert an exception into its type name, message and traceback, even if its `__str__` raises."""
     try:
         message = str(error)
     except Exception:
         message = f"unprintable {type(error).__name__}: its __str__ raised an exception"
     # A signal such as `Retry` is intentional and needs no traceback, unless another exception caused it.
-    is_said = isinstance(error, Signal) and error.__cause__ is None and error.__context__ is None
-    trace = "" if is_said else _traceback_text(error)
-    return Failure(type(error).__name__, _sound(message[:MESSAGE_MAX_LENGTH]), trace)
+    is_plain_signal = isinstance(error, Signal) and error.__cause__ is None and error.__context__ is None
+    trace = "" if is_plain_signal else _traceback_text(error)
+    return Failure(type(error).__name__, escape_surrogates(message[:MESSAGE_MAX_LENGTH]), trace)
 
 
-def _veiled(failure: Failure, params: bytes, sensitive: Collection[str]) -> Failure:
+def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) -> Failure:
     """Return the failure with the values of the sensitive arguments redacted."""
-    values = decoded(params)
+    values = decode_params(params)
     if isinstance(values, Raised):
         return failure
-    veil, message, trace = Veil(values, sensitive), failure.message, failure.traceback
+    redactor, message, trace = Veil(values, sensitive), failure.message, failure.traceback
     return replace(
         failure,
-        message=veil.over(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
-        traceback=veil.over(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
+        message=redactor.over(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
+        traceback=redactor.over(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
     )
 
 
-def veiled_progress(progress: Progress, params: bytes, sensitive: Collection[str]) -> Progress:
+def redact_progress(progress: Progress, params: bytes, sensitive: Collection[str]) -> Progress:
     """Return the progress update with the values of the sensitive arguments redacted."""
-    values = decoded(params)
+    values = decode_params(params)
     if not progress.text or isinstance(values, Raised):
         return progress
-    veil, text = Veil(values, sensitive), progress.text
-    shown = veil.over(text, "end" if len(text) >= PROGRESS_TEXT_MAX_LENGTH else "")
-    return replace(progress, text=shown[:PROGRESS_TEXT_MAX_LENGTH])
+    redactor, text = Veil(values, sensitive), progress.text
+    redacted_text = redactor.over(text, "end" if len(text) >= PROGRESS_TEXT_MAX_LENGTH else "")
+    return replace(progress, text=redacted_text[:PROGRESS_TEXT_MAX_LENGTH])
 
 
 def _traceback_text(error: BaseException) -> str:
     try:
-        shown = traceback.format_exception(type(error), error, _from_foreign_code(error.__traceback__))
-    except Exception as fault:  # formatting runs the exception's own code
-        return f"(no traceback: formatting it raised {type(fault).__name__})"
-    data = "".join(shown).encode(errors="backslashreplace")
+        lines = traceback.format_exception(type(error), error, _skip_own_frames(error.__traceback__))
+    except Exception as format_error:  # formatting runs the exception's own code
+        return f"(no traceback: formatting it raised {type(format_error).__name__})"
+    data = "".join(lines).encode(errors="backslashreplace")
     return data[-TRACEBACK_MAX_BYTES:].decode(errors="ignore")
 
 
-def _from_foreign_code(trace: TracebackType | None) -> TracebackType | None:
+def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:
     """Return the traceback without zhero's outer frames, or unchanged if all of its frames are zhero's."""
     foreign = trace
-    while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_OUR_MODULES):
+    while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_PACKAGE_PREFIX):
         foreign = foreign.tb_next
     return foreign or trace
 
 
-def _sound(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()

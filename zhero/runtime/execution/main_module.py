@@ -16,15 +16,15 @@ from types import ModuleType
 from ...errors import NotRunning, TaskNotFound
 from ...logger import LOG
 
-NAME = "__mp_main__"
+IMPORT_NAME = "__mp_main__"
 
-GUARD = 'move the startup code under `if __name__ == "__main__":`'
+GUARD_HINT = 'move the startup code under `if __name__ == "__main__":`'
 
 _log = LOG
 _importing: list[str] = []  # the program's path while `import_main` runs
 
 
-class ProgramReached(BaseException):
+class StopMainImport(BaseException):
     """Raised to stop the import of a main module at the point where it starts a node or client."""
 
 
@@ -36,16 +36,16 @@ def refuse_while_imported() -> None:
         NotRunning: A multiprocessing child is importing the program.
     """
     if _importing:
-        raise ProgramReached(_importing[0])
+        raise StopMainImport(_importing[0])
     multiprocessing = sys.modules.get("multiprocessing.process")  # if it is not imported, it did not start this process
     if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
             "this process was started by multiprocessing, which imports the main module, and that import starts a "
-            f"node or client: {GUARD}"
+            f"node or client: {GUARD_HINT}"
         )
 
 
-def started_as() -> str | None:
+def main_module_name() -> str | None:
     """Return the module name that was given to `python -m`, or None if the program was started by path."""
     return getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", None)
 
@@ -60,30 +60,30 @@ def import_main(path: str, name: str | None) -> ModuleType:
         TaskNotFound: The path is not a Python file.
         Exception: Any error that the module raises.
     """
-    spec = importlib.util.spec_from_file_location(NAME, path)
+    spec = importlib.util.spec_from_file_location(IMPORT_NAME, path)
     if spec is None or spec.loader is None:
         raise TaskNotFound(f"{path} is not a Python file that a child process can import")
     module = importlib.util.module_from_spec(spec)
     # Relative imports need these, and multiprocessing uses them to find the module for its own children.
     module.__spec__ = None if name is None else importlib.util.find_spec(name)
     module.__package__ = None if module.__spec__ is None else module.__spec__.parent
-    before = sys.modules.get("__main__")
-    sys.modules[NAME] = sys.modules["__main__"] = module
+    previous_main = sys.modules.get("__main__")
+    sys.modules[IMPORT_NAME] = sys.modules["__main__"] = module
     _importing.append(path)
     try:
         spec.loader.exec_module(module)
-    except ProgramReached:
+    except StopMainImport:
         _log.warning(
             "! %s starts a node on import, so child processes stop importing it at that line: %s",
             os.path.basename(path),
-            GUARD,
+            GUARD_HINT,
         )
     except SystemExit:  # the program may have caught StopMainImport and then exited
         pass
     except BaseException:
-        del sys.modules[NAME]
-        if before is not None:
-            sys.modules["__main__"] = before
+        del sys.modules[IMPORT_NAME]
+        if previous_main is not None:
+            sys.modules["__main__"] = previous_main
         raise
     finally:
         _importing.clear()

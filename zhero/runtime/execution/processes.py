@@ -34,27 +34,36 @@ from ...logger import LOG
 from ..blocking import WorkerThread, in_thread
 from .child import (
     CODE_DELETED,
-    HEAD_BYTES,
-    ToKeep,
-    pack_kept,
+    LENGTH_PREFIX_BYTES,
+    SaveRequest,
+    pack_init,
     pack_request,
-    pack_welcome,
+    pack_save_reply,
     snooze_if_deleted,
-    unpack_told,
+    unpack_child_message,
 )
-from .handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Ending, Keep, Raised, Report, Running, Source
+from .handlers import (
+    MESSAGE_MAX_LENGTH,
+    TRACEBACK_MAX_BYTES,
+    CallResult,
+    ProgressCallback,
+    Raised,
+    RunningJob,
+    SaveCallback,
+    TaskSource,
+)
 
-END_MAX_S = 1.0
+EXIT_TIMEOUT_S = 1.0
 """Time for a child that has closed its connection to exit with its own exit code before it is killed."""
-ANSWER_EXTRA_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
+REPLY_OVERHEAD_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
 """Space in a child's message beyond the result, for an error message and a traceback."""
 
-_START = "from zhero.runtime.execution.child import main; main()"
+_CHILD_COMMAND = "from zhero.runtime.execution.child import main; main()"
 
 Process = subprocess.Popen[bytes]
 
 
-class Processes:
+class ProcessPool:
     """The child processes of one executor. Use it only on that executor's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, result_max_bytes: int) -> None:
@@ -63,14 +72,16 @@ class Processes:
         self._directory = _working_directory(os.sep)
         self._interpreter = _find_interpreter()
         self._has_warned_of_deletion = False
-        self._keeper: WorkerThread | None = None
+        self._spawner: WorkerThread | None = None
         self._processes: set[Process] = set()  # started and not yet reaped; used only by the spawner thread
         self._children: set[_Child] = set()
         self._idle: list[_Child] = []
         self._outdated: set[_Child] = set()
         self._closed = False
 
-    async def run(self, source: Source, running: Running, report: Report, keep: Keep) -> Ending:
+    async def run(
+        self, source: TaskSource, running: RunningJob, on_progress: ProgressCallback, on_save: SaveCallback
+    ) -> CallResult:
         """Run a job in a child process. Cancellation kills the child.
 
         If a deploy has deleted the task's code or the interpreter, the job is snoozed so that another node can run it.
@@ -83,21 +94,25 @@ class Processes:
             OSError: No process can be started.
         """
         snooze = None if self._idle else snooze_if_deleted(self._interpreter)
-        ending = snooze or await self._run_in_child(source, running, report, keep)
-        if isinstance(ending, Raised) and ending.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
+        result = snooze or await self._run_in_child(source, running, on_progress, on_save)
+        if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
             self._has_warned_of_deletion = True
             LOG.warning(
                 "! cannot start process jobs of %s: %s. They go back to the queue for another node and use no retry. "
                 "Stop or restart this node",
                 source.name,
-                ending.failure.message,
+                result.failure.message,
             )
-        return ending
+        return result
 
-    async def _run_in_child(self, source: Source, running: Running, report: Report, keep: Keep) -> Ending:
+    async def _run_in_child(
+        self, source: TaskSource, running: RunningJob, on_progress: ProgressCallback, on_save: SaveCallback
+    ) -> CallResult:
         child = self._idle.pop() if self._idle else await self._start()
         try:
-            ending = await child.ask(pack_request(running, source, self._result_max_bytes), running, report, keep)
+            result = await child.run(
+                pack_request(running, source, self._result_max_bytes), running, on_progress, on_save
+            )
         except BaseException:
             child.kill()
             raise
@@ -105,9 +120,9 @@ class Processes:
             child.kill()
         elif child in self._children:
             self._idle.append(child)
-        return ending
+        return result
 
-    def renew(self) -> None:
+    def restart_children(self) -> None:
         """Kill the existing children, which hold outdated code. Busy ones finish their current job first."""
         self._outdated.update(self._children)
         for child in self._idle:
@@ -117,46 +132,46 @@ class Processes:
     async def close(self) -> None:
         """Kill all children, and wait until they and the spawner thread have exited."""
         self._closed = True
-        if self._keeper is None:
+        if self._spawner is None:
             return
         self._idle.clear()
         if not self._loop.is_closed():
             for child in self._children:
                 child.kill()
-        await in_thread("zhero-children-end", partial(self._keeper.stop, self._end_all))
+        await in_thread("zhero-children-end", partial(self._spawner.stop, self._kill_all))
 
     async def _start(self) -> _Child:
-        if self._keeper is None:
-            self._keeper = WorkerThread("zhero-children")
-        starting = self._keeper.run(self._spawn)
+        if self._spawner is None:
+            self._spawner = WorkerThread("zhero-children")
+        starting = self._spawner.run(self._spawn)
         try:
             process, connection = await asyncio.shield(starting)
         except asyncio.CancelledError:
-            starting.add_done_callback(self._unwanted)
+            starting.add_done_callback(self._discard_late_child)
             raise
-        child = _Child(self._loop, process, self._lost, self._result_max_bytes + ANSWER_EXTRA_BYTES)
+        child = _Child(self._loop, process, self._on_child_lost, self._result_max_bytes + REPLY_OVERHEAD_BYTES)
         self._children.add(child)
         try:
             await self._loop.create_unix_connection(lambda: child, sock=connection)
         except BaseException:
             child.kill()
-            self._lost(child)
+            self._on_child_lost(child)
             connection.close()
             raise
-        child.tell(pack_welcome())
+        child.send(pack_init())
         return child
 
-    def _unwanted(self, starting: asyncio.Future[tuple[Process, socket.socket]]) -> None:
+    def _discard_late_child(self, starting: asyncio.Future[tuple[Process, socket.socket]]) -> None:
         """Kill a child whose start completed after its caller was cancelled."""
         if starting.cancelled() or starting.exception() is not None:
             return
         process, connection = starting.result()
         connection.close()
         _kill(process)
-        if not self._closed and self._keeper is not None:
-            self._keeper.run(partial(self._bury, process))
+        if not self._closed and self._spawner is not None:
+            self._spawner.run(partial(self._reap, process))
 
-    def _lost(self, child: _Child) -> None:
+    def _on_child_lost(self, child: _Child) -> None:
         """Remove and reap a child whose connection has closed."""
         if child not in self._children:
             return
@@ -164,9 +179,9 @@ class Processes:
         self._outdated.discard(child)
         if child in self._idle:
             self._idle.remove(child)
-        if not self._closed and self._keeper is not None:
-            ended = self._keeper.run(partial(self._bury, child.process))
-            ended.add_done_callback(lambda ended: child.crashed(ended.result()))
+        if not self._closed and self._spawner is not None:
+            reaped = self._spawner.run(partial(self._reap, child.process))
+            reaped.add_done_callback(lambda reaped: child.on_exit(reaped.result()))
 
     # --- in the spawner thread ----------------------------------------------------------------------------------------
 
@@ -174,35 +189,35 @@ class Processes:
         # A deploy tool may have deleted the working directory, or replaced it with a new one at the same path.
         self._directory = directory = _working_directory(self._directory)
         import_path = os.pathsep.join(os.path.join(directory, entry) if entry else directory for entry in sys.path)
-        ours, theirs = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
         try:
             process = subprocess.Popen(
-                [self._interpreter, "-P", "-c", _START, str(theirs.fileno()), str(os.getpid())],
+                [self._interpreter, "-P", "-c", _CHILD_COMMAND, str(child_end.fileno()), str(os.getpid())],
                 stdin=subprocess.DEVNULL,
-                pass_fds=(theirs.fileno(),),
+                pass_fds=(child_end.fileno(),),
                 env={**os.environ, "PYTHONPATH": import_path},
                 cwd=directory if os.path.isdir(directory) else os.sep,
                 process_group=0,
             )
         except BaseException:
-            ours.close()
+            parent_end.close()
             raise
         finally:
-            theirs.close()
+            child_end.close()
         self._processes.add(process)
-        return process, ours
+        return process, parent_end
 
-    def _bury(self, process: Process) -> int:
+    def _reap(self, process: Process) -> int:
         """Wait for a process, killing it if it lingers. Return its exit code, or minus the number of its signal."""
         try:
-            process.wait(END_MAX_S)
+            process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             _kill(process)
         code = process.wait()
         self._processes.discard(process)
         return code
 
-    def _end_all(self) -> None:
+    def _kill_all(self) -> None:
         for process in self._processes:
             _kill(process)
         for process in self._processes:
@@ -217,29 +232,33 @@ class _Child(asyncio.Protocol):
         self,
         loop: asyncio.AbstractEventLoop,
         process: Process,
-        lost: Callable[[_Child], None],
-        answer_max_bytes: int,
+        on_lost: Callable[[_Child], None],
+        reply_max_bytes: int,
     ) -> None:
         self.process = process
         self._loop = loop
-        self._tell_lost = lost
-        self._answer_max_bytes = answer_max_bytes
+        self._on_lost = on_lost
+        self._reply_max_bytes = reply_max_bytes
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
-        self._answer: asyncio.Future[Ending] | None = None
-        self._asked: tuple[Running, Report, Keep] | None = None  # the current job and its callbacks
+        self._result: asyncio.Future[CallResult] | None = None
+        self._request: tuple[RunningJob, ProgressCallback, SaveCallback] | None = (
+            None  # the current job and its callbacks
+        )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
 
-    def tell(self, frame: bytes) -> None:
+    def send(self, frame: bytes) -> None:
         if self._transport is not None:
             self._transport.write(frame)
 
-    async def ask(self, frame: bytes, running: Running, report: Report, keep: Keep) -> Ending:
-        self._answer, self._asked = self._loop.create_future(), (running, report, keep)
-        self.tell(frame)
-        return await self._answer
+    async def run(
+        self, frame: bytes, running: RunningJob, on_progress: ProgressCallback, on_save: SaveCallback
+    ) -> CallResult:
+        self._result, self._request = self._loop.create_future(), (running, on_progress, on_save)
+        self.send(frame)
+        return await self._result
 
     def kill(self) -> None:
         _kill(self.process)
@@ -248,46 +267,46 @@ class _Child(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        while len(self._received) >= HEAD_BYTES:
-            end = HEAD_BYTES + int.from_bytes(self._received[:HEAD_BYTES])
-            if len(self._received) < end <= self._answer_max_bytes:
+        while len(self._received) >= LENGTH_PREFIX_BYTES:
+            end = LENGTH_PREFIX_BYTES + int.from_bytes(self._received[:LENGTH_PREFIX_BYTES])
+            if len(self._received) < end <= self._reply_max_bytes:
                 return
             try:
-                if len(self._received) < end or self._answer is None or self._asked is None:
+                if len(self._received) < end or self._result is None or self._request is None:
                     raise ValueError("oversized or unexpected message from the child")
-                told = unpack_told(bytes(self._received[HEAD_BYTES:end]))
-                if len(self._received) != end and isinstance(told, Outcome | Raised):
+                message = unpack_child_message(bytes(self._received[LENGTH_PREFIX_BYTES:end]))
+                if len(self._received) != end and isinstance(message, Outcome | Raised):
                     raise ValueError("extra data after the job's result")
             except (ValueError, TypeError):  # a job has written to the connection's descriptor
                 self.kill()
                 return
             del self._received[:end]
-            running, report, keep = self._asked
-            if isinstance(told, Progress):
-                report(running, told)
+            running, on_progress, on_save = self._request
+            if isinstance(message, Progress):
+                on_progress(running, message)
                 continue
-            if isinstance(told, ToKeep):
-                keep(running, told.state).add_done_callback(partial(self._on_kept, told.number))
+            if isinstance(message, SaveRequest):
+                on_save(running, message.state).add_done_callback(partial(self._on_saved, message.number))
                 continue
-            answer, self._answer = self._answer, None
-            if not answer.done():
-                answer.set_result(told)
+            future, self._result = self._result, None
+            if not future.done():
+                future.set_result(message)
 
-    def _on_kept(self, number: int, kept: concurrent.futures.Future[str]) -> None:
+    def _on_saved(self, number: int, future: concurrent.futures.Future[str]) -> None:
         """Send the outcome of a save request to the child. This may be called from any thread."""
-        error = kept.exception()
-        answer = pack_kept(number, kept.result() if error is None else str(error) or type(error).__name__)
+        error = future.exception()
+        reply = pack_save_reply(number, future.result() if error is None else str(error) or type(error).__name__)
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self.tell, answer)
+            self._loop.call_soon_threadsafe(self.send, reply)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._tell_lost(self)
+        self._on_lost(self)
 
-    def crashed(self, code: int) -> None:
+    def on_exit(self, code: int) -> None:
         """Report the current job, if there is one, as crashed because the process has exited."""
-        if self._answer is not None and not self._answer.done():
-            text = f"the child process that ran the job {_told(code)}"
-            self._answer.set_result(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
+        if self._result is not None and not self._result.done():
+            text = f"the child process that ran the job {_describe_exit(code)}"
+            self._result.set_result(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
 
 
 def _find_interpreter() -> str:
@@ -315,7 +334,7 @@ def _kill(process: Process) -> None:
             process.kill()
 
 
-def _told(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code >= 0:
         return f"ended with exit code {code}"
     try:

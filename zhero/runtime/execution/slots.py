@@ -19,10 +19,10 @@ from collections import deque
 from collections.abc import Callable
 
 from ...core.schema.values import Run
-from .handlers import Running
+from .handlers import RunningJob
 
 
-class Holder(Running):
+class SlotHolder(RunningJob):
     """A run with its slot state.
 
     Attributes:
@@ -31,11 +31,11 @@ class Holder(Running):
         is_finished: Whether the run has finished.
     """
 
-    __slots__ = ("ended", "slot", "waits")
+    __slots__ = ("has_slot", "is_finished", "wait_count")
 
-    slot: bool
-    waits: int
-    ended: bool
+    has_slot: bool
+    wait_count: int
+    is_finished: bool
 
 
 class Slots:
@@ -53,17 +53,17 @@ class Slots:
         loop: asyncio.AbstractEventLoop,
         count: int,
         queue: deque[Run],
-        hire: Callable[[], None],
-        changed: Callable[[], None],
+        start_worker: Callable[[], None],
+        on_waiting_changed: Callable[[], None],
     ) -> None:
         self.free = count
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []
-        self.returning: deque[asyncio.Future[None]] = deque()
+        self.resuming: deque[asyncio.Future[None]] = deque()
         self._loop = loop
         self._queue = queue
-        self._hire = hire
-        self._changed = changed
+        self._start_worker = start_worker
+        self._on_waiting_changed = on_waiting_changed
         self._closed = False
 
     def close(self) -> None:
@@ -71,90 +71,90 @@ class Slots:
         self._closed = True
         self._queue.clear()
 
-    def employ(self) -> None:
+    def activate_worker(self) -> None:
         """Give a free slot to the most recently parked worker, or to a new worker if none is parked."""
         self.free -= 1
         while self.parked:
             if _grant(self.parked.pop()):
                 return
-        self._hire()
+        self._start_worker()
 
     def release(self) -> None:
         """Release a slot. A resuming job gets it first, then a queued job."""
-        while self.returning:
-            if _grant(self.returning.popleft()):
+        while self.resuming:
+            if _grant(self.resuming.popleft()):
                 return
         self.free += 1
         if self._queue:
-            self.employ()
+            self.activate_worker()
 
     async def park(self) -> None:
         """Wait until the calling worker, which holds no slot, is granted one."""
-        place = self._loop.create_future()
-        self.parked.append(place)
+        waiter = self._loop.create_future()
+        self.parked.append(waiter)
         try:
-            await place
+            await waiter
         except asyncio.CancelledError:
-            if not place.cancelled():
+            if not waiter.cancelled():
                 self.release()
-            elif place in self.parked:
-                self.parked.remove(place)
+            elif waiter in self.parked:
+                self.parked.remove(waiter)
             raise
 
-    def end(self, holder: Holder) -> bool:
+    def finish_run(self, holder: SlotHolder) -> bool:
         """Mark a run as finished. Return whether its worker holds a slot."""
-        holder.ended = True
-        if not holder.slot:
+        holder.is_finished = True
+        if not holder.has_slot:
             self.waiting_count -= 1
-        return holder.slot
+        return holder.has_slot
 
-    def give_back(self, holder: Holder) -> None:
+    def begin_wait(self, holder: SlotHolder) -> None:
         """Record that a run has started to wait for another job. The first such wait frees its slot."""
-        holder.waits += 1
-        if holder.slot and not holder.ended:
-            holder.slot = False
+        holder.wait_count += 1
+        if holder.has_slot and not holder.is_finished:
+            holder.has_slot = False
             self.waiting_count += 1
             self.release()
-            self._changed()
+            self._on_waiting_changed()
 
-    async def take_back(self, holder: Holder) -> None:
+    async def end_wait(self, holder: SlotHolder) -> None:
         """Record the end of a wait. After the last one, acquire a slot again unless the run must stop."""
-        holder.waits -= 1
+        holder.wait_count -= 1
         if not self._needs_slot(holder):
             return
-        interrupted = None
+        cancellation = None
         if self.free:
             self.free -= 1
         else:
-            place = self._loop.create_future()
-            self.returning.append(place)
-            while not place.done():
+            waiter = self._loop.create_future()
+            self.resuming.append(waiter)
+            while not waiter.done():
                 try:
-                    await asyncio.shield(place)
+                    await asyncio.shield(waiter)
                 except asyncio.CancelledError as error:
                     if holder.stop is not None or self._closed:
-                        if not place.cancel():
+                        if not waiter.cancel():
                             self.release()
                         raise
-                    interrupted = error  # for example a timeout inside the job, which continues and so needs a slot
+                    cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
         if self._needs_slot(holder):
-            holder.slot = True
+            holder.has_slot = True
             self.waiting_count -= 1
-            self._changed()
+            self._on_waiting_changed()
         else:
             self.release()
-        if interrupted is not None:
-            raise interrupted
+        if cancellation is not None:
+            raise cancellation
 
-    def _needs_slot(self, holder: Holder) -> bool:
+    def _needs_slot(self, holder: SlotHolder) -> bool:
         # A run that was asked to stop unwinds without a slot, so that it need not wait for other jobs to finish.
-        content = holder.slot or holder.waits or holder.ended or holder.stop is not None
-        return not content and not self._closed
+        can_proceed = holder.has_slot or holder.wait_count or holder.is_finished or holder.stop is not None
+        return not can_proceed and not self._closed
 
 
-def _grant(place: asyncio.Future[None]) -> bool:
+def _grant(waiter: asyncio.Future[None]) -> bool:
     """Grant a slot to a waiter. Return False if the waiter has been cancelled."""
-    if place.done():
+    if waiter.done():
         return False
-    place.set_result(None)
+    waiter.set_result(None)
     return True

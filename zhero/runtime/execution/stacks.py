@@ -14,40 +14,42 @@ from typing import Any
 FRAMES_MAX = 100
 """Limit on the frames in a stack. The innermost ones are kept."""
 
-_OURS = f"{__name__.partition('.')[0]}."
+_PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 
 
-def of_coroutine(coroutine: Any) -> str:
+def format_coroutine(coroutine: Any) -> str:
     """Format the stack of a suspended coroutine by following its chain of awaits."""
-    return _told([*_awaited(coroutine)])
+    return _format_frames([*_awaited_frames(coroutine)])
 
 
-def of_thread(thread_id: int) -> str:
+def format_thread(thread_id: int) -> str:
     """Format the stack of a thread. Return "" if the thread has exited."""
     frame = sys._current_frames().get(thread_id)  # pyright: ignore[reportPrivateUsage]  # documented, for debuggers
-    return "" if frame is None else _told([it for it, _ in traceback.walk_stack(frame)][::-1])
+    return "" if frame is None else _format_frames([caller for caller, _ in traceback.walk_stack(frame)][::-1])
 
 
-def _awaited(awaited: Any) -> Iterator[FrameType]:
+def _awaited_frames(awaited: Any) -> Iterator[FrameType]:
     while awaited is not None:
-        frame = next((found for name in _FRAMES if (found := getattr(awaited, name, None)) is not None), None)
+        frame = next((value for name in _FRAME_ATTRIBUTES if (value := getattr(awaited, name, None)) is not None), None)
         if frame is None:
             return
         yield frame
-        awaited = next((found for name in _INNER if (found := getattr(awaited, name, None)) is not None), None)
+        awaited = next(
+            (value for name in _AWAIT_ATTRIBUTES if (value := getattr(awaited, name, None)) is not None), None
+        )
 
 
-_FRAMES = ("cr_frame", "gi_frame", "ag_frame")
-_INNER = ("cr_await", "gi_yieldfrom", "ag_await")
+_FRAME_ATTRIBUTES = ("cr_frame", "gi_frame", "ag_frame")
+_AWAIT_ATTRIBUTES = ("cr_await", "gi_yieldfrom", "ag_await")
 
 
-def _told(frames: list[FrameType]) -> str:
+def _format_frames(frames: list[FrameType]) -> str:
     """Format frames, given outermost first, as a traceback without the leading internal frames."""
-    first = next((at for at, it in enumerate(frames) if not _is_ours(it)), len(frames) - 1)
-    shown = [(frame, frame.f_lineno) for frame in frames[first:][-FRAMES_MAX:]]
-    return "".join(traceback.StackSummary.extract(iter(shown)).format())
+    first = next((index for index, candidate in enumerate(frames) if not _is_internal(candidate)), len(frames) - 1)
+    entries = [(frame, frame.f_lineno) for frame in frames[first:][-FRAMES_MAX:]]
+    return "".join(traceback.StackSummary.extract(iter(entries)).format())
 
 
-def _is_ours(frame: FrameType) -> bool:
+def _is_internal(frame: FrameType) -> bool:
     """Return whether the frame belongs to zhero or to the `threading` module."""
-    return str(frame.f_globals.get("__name__", "")).startswith((_OURS, "threading"))
+    return str(frame.f_globals.get("__name__", "")).startswith((_PACKAGE_PREFIX, "threading"))

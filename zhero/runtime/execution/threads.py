@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from .handlers import Attempt, raised
+from .handlers import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0
 """How long `close` waits for idle threads, which normally exit within microseconds."""
@@ -35,47 +35,49 @@ class _Call:
         collected: Whether the loop has seen that the call is over and its thread is free.
     """
 
-    __slots__ = ("abandoned", "collected", "context", "ending", "future", "work")
+    __slots__ = ("abandoned", "collected", "context", "future", "result", "work")
 
-    def __init__(self, work: Callable[[], Attempt], context: Context, future: asyncio.Future[Attempt]) -> None:
+    def __init__(
+        self, work: Callable[[], ResultOrAwaitable], context: Context, future: asyncio.Future[ResultOrAwaitable]
+    ) -> None:
         self.work = work
         self.context = context
         self.future = future
-        self.ending: Attempt | None = None
+        self.result: ResultOrAwaitable | None = None
         self.abandoned = False
         self.collected = False
 
 
-class Threads:
+class JobThreadPool:
     """The job threads of one executor. Use it only on that executor's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()  # None stops the thread that receives it
-        self._ended: deque[_Call] = deque()
-        self._rung = False
+        self._completed: deque[_Call] = deque()
+        self._is_wakeup_pending = False
         self._threads: set[threading.Thread] = set()
         self._serving: set[threading.Thread] = set()  # threads that are running a call
-        self._count = 0
-        self._busy = 0
-        self._made = 0
+        self._thread_count = 0
+        self._busy_count = 0
+        self._created_count = 0
 
-    async def run(self, work: Callable[[], Attempt], context: Context) -> Attempt:
+    async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
         """Run `work` in `context` in a pool thread. Cancellation abandons the call, which keeps running."""
         call = _Call(work, context, self._loop.create_future())
-        self._busy += 1
+        self._busy_count += 1
         try:
-            if self._busy > self._count:
+            if self._busy_count > self._thread_count:
                 self._add_thread()
             self._calls.put(call)
             return await call.future
         except asyncio.CancelledError:
             if not call.collected:
                 call.abandoned = True
-                self._count -= 1
+                self._thread_count -= 1
             raise
         finally:
-            self._busy -= 1
+            self._busy_count -= 1
 
     def close(self) -> None:
         """Stop the idle threads. Busy threads are abandoned, and exit with their call or with the process."""
@@ -91,21 +93,21 @@ class Threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def _add_thread(self) -> None:
-        self._made += 1
-        thread = threading.Thread(target=self._serve, name=f"zhero-thread-{self._made}", daemon=True)
+        self._created_count += 1
+        thread = threading.Thread(target=self._serve, name=f"zhero-thread-{self._created_count}", daemon=True)
         thread.start()
         self._threads.add(thread)
-        self._count += 1
+        self._thread_count += 1
 
     def _collect(self) -> None:
-        self._rung = False  # reset first, so that a result that is added later wakes the loop again
-        while self._ended:
-            call = self._ended.popleft()
+        self._is_wakeup_pending = False  # reset first, so that a result that is added later wakes the loop again
+        while self._completed:
+            call = self._completed.popleft()
             call.collected = True
             if call.abandoned:
                 self._calls.put(None)
-            elif call.ending is not None and not call.future.done():
-                call.future.set_result(call.ending)
+            elif call.result is not None and not call.future.done():
+                call.future.set_result(call.result)
 
     # --- in the pool threads ------------------------------------------------------------------------------------------
 
@@ -115,12 +117,12 @@ class Threads:
             while (call := self._calls.get()) is not None:
                 self._serving.add(thread)  # before the check below, so that `close` never waits for a running call
                 if not call.abandoned:
-                    call.ending = self._do(call)
+                    call.result = self._execute(call)
                 self._serving.discard(thread)
-                self._ended.append(call)
+                self._completed.append(call)
                 del call  # an idle thread must not keep the job's objects alive
-                if not self._rung:
-                    self._rung = True
+                if not self._is_wakeup_pending:
+                    self._is_wakeup_pending = True
                     self._loop.call_soon_threadsafe(self._collect)
         except RuntimeError:  # the loop is closed, so no caller is waiting
             pass
@@ -128,8 +130,8 @@ class Threads:
             self._threads.discard(thread)
 
     @staticmethod
-    def _do(call: _Call) -> Attempt:
+    def _execute(call: _Call) -> ResultOrAwaitable:
         try:
             return call.context.run(call.work)
         except BaseException as error:
-            return raised(error)
+            return result_from_exception(error)

@@ -26,11 +26,11 @@ from .handlers import RUNNING
 class WorkerTask(asyncio.Task[None]):
     """An asyncio task that detects whether a job has attached anything to it."""
 
-    __slots__ = ("_has_name", "_is_marked", "_references", "_weak_references")
+    __slots__ = ("_has_name", "_is_modified", "_references", "_weak_references")
 
-    def begin(self) -> None:
+    def record_baseline(self) -> None:
         """Record the worker's own references to this task, plus the one that each run adds."""
-        self._has_name = self._is_marked = False
+        self._has_name = self._is_modified = False
         self._weak_references = getweakrefcount(self)
         self._references = getrefcount(self) + 1
 
@@ -39,17 +39,17 @@ class WorkerTask(asyncio.Task[None]):
         return (
             getrefcount(self) == self._references
             and getweakrefcount(self) == self._weak_references
-            and not self._is_marked
+            and not self._is_modified
         )
 
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         """Add a callback, and mark the task so that it ends with the current job."""
-        self._is_marked = True
+        self._is_modified = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
         """Set the name, and mark the task so that the next job does not inherit it."""
-        self._is_marked = self._has_name = True
+        self._is_modified = self._has_name = True
         super().set_name(value)
 
     def get_name(self) -> str:
@@ -61,5 +61,5 @@ class WorkerTask(asyncio.Task[None]):
 
     def __setattr__(self, name: str, value: object) -> None:
         if name not in WorkerTask.__slots__:
-            self._is_marked = True
+            self._is_modified = True
         super().__setattr__(name, value)

@@ -19,8 +19,8 @@ from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run,
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Backoff, Ending, Handler, current
-from zhero.runtime.execution.threads import Threads
+from zhero.runtime.execution.handlers import Backoff, CallResult, Handler, current
+from zhero.runtime.execution.threads import JobThreadPool
 
 PATIENCE_S = 10.0
 Function = Callable[[dict[str, Any]], Any]
@@ -401,13 +401,13 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
     gate = threading.Event()
     begun: list[str] = []
 
-    def stay() -> Ending:
+    def stay() -> CallResult:
         begun.append(threading.current_thread().name)
         gate.wait(PATIENCE_S)
         return SUCCEEDED
 
     async def scenario() -> None:
-        threads = Threads(asyncio.get_running_loop())
+        threads = JobThreadPool(asyncio.get_running_loop())
         try:
             for count in range(1, 21):
                 running = asyncio.ensure_future(threads.run(stay, copy_context()))
@@ -429,15 +429,15 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
 def test_call_cancelled_before_it_starts_is_skipped() -> None:
     begun: list[str] = []
 
-    def work(name: str) -> Callable[[], Ending]:
-        def call() -> Ending:
+    def work(name: str) -> Callable[[], CallResult]:
+        def call() -> CallResult:
             begun.append(name)
             return SUCCEEDED
 
         return call
 
     async def scenario() -> None:
-        threads = Threads(asyncio.get_running_loop())
+        threads = JobThreadPool(asyncio.get_running_loop())
         interval = sys.getswitchinterval()
         try:
             await threads.run(work("first"), copy_context())
