@@ -38,7 +38,7 @@ from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import RUNNING, Handler, redact_current
 from .runtime.execution.main_module import refuse_while_imported
-from .runtime.journal.data_dir import DataDir, slot
+from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import Site
 from .settings import resolve as settings
@@ -441,7 +441,7 @@ class Node(Hub):
             return DataDir(config.data_dir)
         warnings: list[str] = []
         try:
-            found = slot(config.data_dir, warnings, config.former_slots())
+            found = lock_free_slot(config.data_dir, warnings, config.former_slots())
         except DataDirInvalid as error:
             if not config.is_journal_optional:
                 raise

@@ -15,7 +15,7 @@ from ..client import Client
 from ..core.schema.values import NodeId
 from ..dead_letters import for_each_dead_letter
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
-from ..runtime.journal.data_dir import unheld
+from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
 from ..tasks.job import NO_OPTIONS, enqueue_typed
@@ -114,10 +114,10 @@ def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[
     """Yield the folder and a job count, as text, for each journal that has jobs but no running node."""
     alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
-        for folder in unheld(slots):
-            from ..runtime.journal.leftovers import leftover  # Imported late: most commands need no database.
+        for folder in unlocked_slots(slots):
+            from ..runtime.journal.leftovers import inspect_journal  # Imported late: most commands need no database.
 
-            journal = leftover(folder)
+            journal = inspect_journal(folder)
             if journal.is_needed(alive):
                 yield folder, _pluralize(journal.jobs, "job") if journal.jobs else "jobs"
 

@@ -35,7 +35,7 @@ from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from ..logger import LOG
 from .blocking import in_thread
 from .driver import Driver, DriverSetup, open_journal_in
-from .journal.data_dir import DataDir, last_holders, unheld
+from .journal.data_dir import DataDir, last_holders, unlocked_slots
 from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import Site
 
@@ -210,7 +210,7 @@ class JournalAdopter:
         """Lock and return the orphaned slots that need a recovery node. This blocks, so it runs in a thread."""
         orphans: list[DataDir] = []
         now = time.monotonic()
-        for folder in [folder for root in self._roots() for folder in unheld(root)]:
+        for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
             if self._retry_at.get(folder, now) > now or len(orphans) == RECOVERY_NODES_MAX_COUNT:
                 continue
             try:
@@ -319,13 +319,16 @@ class _RecoveryNode:
 
 def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
     """Return whether the journal still has something to recover. If it does not, remove it."""
-    from .journal.leftovers import leftover, remove  # imported late: a node without a journal needs no SQLite
+    from .journal.leftovers import (  # imported late: a node without a journal needs no SQLite
+        inspect_journal,
+        remove_journal,
+    )
 
-    summary = leftover(data_dir.folder)
-    if summary.is_needed(alive) or summary.is_remembered:
+    summary = inspect_journal(data_dir.folder)
+    if summary.is_needed(alive) or summary.has_retained_state:
         return True
     with contextlib.suppress(OSError):
-        remove(data_dir.folder)
+        remove_journal(data_dir.folder)
     return False
 
 

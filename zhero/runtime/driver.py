@@ -280,8 +280,8 @@ class Driver:
         for text in journal.damage:
             self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
         callbacks = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_disk_space_available)
-        journal.begin(*callbacks, is_optional=self._setup.is_journal_optional)
-        contents, journal.found = journal.found, JournalContents()
+        journal.start(*callbacks, is_optional=self._setup.is_journal_optional)
+        contents, journal.contents = journal.contents, JournalContents()
         self._apply_effects(self._engine.restore(contents, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:

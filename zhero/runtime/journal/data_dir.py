@@ -26,8 +26,8 @@ from ...errors import DataDirInvalid, DataDirLocked
 from ...logger import LOG
 
 SLOTS_MAX_COUNT = 1_000
-LOCK, PLACE, DATABASE = "lock", "place", "journal.sqlite"
-AWAY = f"{DATABASE}.away"
+LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
+RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 """The temporary name of the database while `orphans.close_unchanged` closes it."""
 
 
@@ -42,8 +42,8 @@ class DataDir:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         try:
-            _make(folder)
-            self._lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            _make_directories(folder)
+            self._lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise DataDirInvalid(
                 f"can't use {folder} for the journal: {error.strerror or error}; choose another directory (data_dir), "
@@ -51,8 +51,8 @@ class DataDir:
             ) from error
         try:
             _lock(self._lock, folder)
-            self._refuse_open_to_all()
-            self._check_place()
+            self._refuse_world_writable()
+            self._check_location()
             with contextlib.suppress(OSError):  # the disk may be full; the id is only a hint
                 os.ftruncate(self._lock, 0)
                 os.pwrite(self._lock, str(os.getpid()).encode(), 0)
@@ -63,7 +63,7 @@ class DataDir:
             os.close(self._lock)
             raise
 
-    def _refuse_open_to_all(self) -> None:
+    def _refuse_world_writable(self) -> None:
         mode = self.folder.stat().st_mode
         if os.name == "posix" and mode & stat.S_IWOTH:
             raise DataDirInvalid(
@@ -71,50 +71,50 @@ class DataDir:
                 f"jobs for this node to run: chmod 700 {self.folder}"
             )
 
-    def _check_place(self) -> None:
+    def _check_location(self) -> None:
         """Refuse a directory that was copied. The original has the recorded inode, and the recorded host or device."""
-        it, file = self.folder.stat(), self.folder / PLACE
-        host, inode, device = here = [socket.gethostname(), str(it.st_ino), str(it.st_dev)]
-        there = file.read_text(encoding="utf-8").split() if file.exists() else []
-        if there == here:
+        folder_stat, file = self.folder.stat(), self.folder / LOCATION_FILE
+        host, inode, device = current = [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
+        recorded = file.read_text(encoding="utf-8").split() if file.exists() else []
+        if recorded == current:
             return
-        if not there:  # a power failure can leave a newly created file empty
-            write_atomically(file, " ".join(here))
+        if not recorded:  # a power failure can leave a newly created file empty
+            write_atomically(file, " ".join(current))
             return
-        if there[1:2] != [inode] or (there[0] != host and there[2:] != [device]):
+        if recorded[1:2] != [inode] or (recorded[0] != host and recorded[2:] != [device]):
             raise DataDirInvalid(
                 f"{self.folder} was copied or restored. Its original node may still be running, and two nodes must "
                 f"not share an identity. If the original is gone for good, remove {file} and start again"
             )
         # An unchanged directory under a new host name is usually a container that was recreated with its volume.
-        if there[0] != host:
+        if recorded[0] != host:
             LOG.warning(
                 "! %s was last used by host %s and is now used by host %s. It appears to be the same directory, so it "
                 "is reused. If it is on a cloned disk, stop this node and remove the journal",
                 self.folder,
-                there[0],
+                recorded[0],
                 host,
             )
         with contextlib.suppress(OSError):  # the disk may be full
-            write_atomically(file, " ".join(here))
+            write_atomically(file, " ".join(current))
 
     def close(self) -> None:
         """Release the lock."""
         os.close(self._lock)
 
 
-def private(path: str, flags: int) -> int:
+def private_opener(path: str, flags: int) -> int:
     """Open a file, creating it with mode 0600 if needed. Pass this function as the `opener` of `open`."""
     return os.open(path, flags | getattr(os, "O_CLOEXEC", 0), 0o600)
 
 
-def _make(folder: Path) -> None:
+def _make_directories(folder: Path) -> None:
     """Create the directory and its parents, and sync each new entry so that it survives a power failure."""
     missing = [folder] if not folder.exists() else []
-    missing += [above for above in folder.parents if missing and not above.exists()]
+    missing += [parent for parent in folder.parents if missing and not parent.exists()]
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    for made in missing:
-        sync_directory(made.parent)
+    for created in missing:
+        sync_directory(created.parent)
 
 
 def sync_directory(folder: Path) -> None:
@@ -153,7 +153,7 @@ def make_private(file: Path) -> None:
         raise DataDirInvalid(f"can't make {file} private to this user: {error.strerror or error}") from error
 
 
-def slot(root: Path, warn: list[str], former: Sequence[Path] = ()) -> DataDir:
+def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path] = ()) -> DataDir:
     """Lock and return the lowest usable slot under `root`.
 
     Args:
@@ -163,37 +163,37 @@ def slot(root: Path, warn: list[str], former: Sequence[Path] = ()) -> DataDir:
     Raises:
         DataDirInvalid: No slot can be used.
     """
-    for before in former:
-        for folder in list(unheld(before)):
-            _move(folder, root, warn)
+    for former_root in former_roots:
+        for folder in list(unlocked_slots(former_root)):
+            _move_slot(folder, root, warnings)
     for number in range(SLOTS_MAX_COUNT):
         folder = root / str(number)
         try:
-            found = DataDir(folder)
+            data_dir = DataDir(folder)
         except DataDirLocked:
             continue
         except DataDirInvalid as error:
             if os.path.exists(folder) and not os.access(folder, os.R_OK | os.W_OK | os.X_OK):
                 continue  # it belongs to another user
-            if not os.path.exists(folder / PLACE):
+            if not os.path.exists(folder / LOCATION_FILE):
                 raise
-            warn.append(str(error))
+            warnings.append(str(error))
             continue
         with contextlib.suppress(OSError), (root.parent / ".gitignore").open("x", encoding="utf-8") as file:
             file.write("*\n")
-        return found
+        return data_dir
     raise DataDirInvalid(f"all {SLOTS_MAX_COUNT} journal slots under {root} are in use")
 
 
-def _move(folder: Path, root: Path, warn: list[str]) -> None:
+def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
     """Move a slot to the first unused number under `root`. On failure, leave it in place and add a warning."""
     try:
-        held = DataDir(folder)
+        data_dir = DataDir(folder)
     except (DataDirLocked, DataDirInvalid) as error:
-        warn.append(str(error))
+        warnings.append(str(error))
         return
     try:
-        _make(root)
+        _make_directories(root)
         for number in range(SLOTS_MAX_COUNT):
             try:
                 folder.rename(root / str(number))
@@ -204,9 +204,11 @@ def _move(folder: Path, root: Path, warn: list[str]) -> None:
                 sync_directory(root)
                 return
     except OSError as error:
-        warn.append(f"can't move the journal in {folder} to {root}: {error}; its jobs wait until a node starts with it")
+        warnings.append(
+            f"can't move the journal in {folder} to {root}: {error}; its jobs wait until a node starts with it"
+        )
     finally:
-        held.close()
+        data_dir.close()
 
 
 def _slots(root: Path) -> list[Path]:
@@ -222,21 +224,21 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot
-            if (folder / DATABASE).exists() or (folder / AWAY).exists():
-                holders[folder] = int((folder / LOCK).read_bytes() or 0)
+            if (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists():
+                holders[folder] = int((folder / LOCK_FILE).read_bytes() or 0)
     return holders
 
 
-def unheld(root: Path) -> Iterator[Path]:
+def unlocked_slots(root: Path) -> Iterator[Path]:
     """Yield the slots that have a journal but are not locked by any process."""
     for folder in _slots(root):
         try:
-            lock = os.open(folder / LOCK, os.O_RDWR | os.O_CLOEXEC)
+            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CLOEXEC)
         except OSError:
             continue
         try:
             _lock(lock, folder)
-            if (folder / DATABASE).exists() or (folder / AWAY).exists():
+            if (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists():
                 yield folder
         except DataDirLocked:
             pass

@@ -37,27 +37,27 @@ from ...core.schema.effects import Persist
 from ...core.schema.journal import DiskFault, JournalContents, StoredSegment, consistent_subset
 from ...core.schema.values import NodeId
 from ...errors import DataDirInvalid
-from .data_dir import AWAY, DATABASE, make_private, sync_directory
-from .leftovers import GONE, close_unchanged, remove
-from .migrations import LAST_WITH_ROWS, portions_of
-from .reserve import Reserve
-from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage, portions_op, together
-from .wal import wal_damage
+from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
+from .leftovers import DELETED_DATABASE_FILE, close_unchanged, remove_journal
+from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
+from .reserve import DiskReserve
+from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, chunks_op, is_damage, merge_ops
+from .wal import find_wal_damage
 
-AGAIN_S = 0.25
+FULL_DISK_RETRY_S = 0.25
 """Time between attempts to write to a full disk."""
-LOOK_S = 1.0
+FREE_SPACE_CHECK_S = 1.0
 """Time between checks for free space on a full disk while there is nothing to write."""
-GROUP_COUNT = 1_000
+GROUP_COMMIT_MAX_COUNT = 1_000
 """Limit on the `Persist` effects in one transaction."""
-ROWS_COUNT = 500
+ROWS_MAX_COUNT = 500
 """Limit on the rows in one statement. Each SQLite call must reacquire the GIL, which is slow while the loop is busy."""
-WAL_PAGES = 1_000
+WAL_CHECKPOINT_PAGES = 1_000
 """Approximate size of the WAL, in pages, at which it is checkpointed into the database."""
 PAGE_BYTES = 4_096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 """The file in which Linux identifies the current boot of the system."""
-_FILES = (DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm")
+_FILES = (DATABASE_FILE, f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm")
 _ADVICE = {
     sqlite3.SQLITE_FULL: "free some disk space",
     sqlite3.SQLITE_BUSY: "stop the program that has it open",
@@ -67,13 +67,13 @@ _ADVICE = {
 """Advice for the user, by SQLite error code, when a journal cannot be opened."""
 
 
-def pages_of(ops: list[Op]) -> int:
+def estimate_pages(ops: list[Op]) -> int:
     """Estimate how many pages the statements write: one each, plus the size of their binary values."""
-    held = sum(len(it) for _, rows in ops for row in rows for it in row if isinstance(it, bytes))
-    return len(ops) + held // PAGE_BYTES
+    size_bytes = sum(len(value) for _, rows in ops for row in rows for value in row if isinstance(value, bytes))
+    return len(ops) + size_bytes // PAGE_BYTES
 
 
-def system_start() -> bytes:
+def system_boot_id() -> bytes:
     """Return an id for the current boot of the operating system, or b"" if there is none."""
     try:
         return BOOT_ID.read_bytes().strip()
@@ -116,30 +116,30 @@ class Journal:
         self._sync = "FULL" if level == "power" else "NORMAL"
         self._queue: SimpleQueue[Persist | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
-        self._full = False
-        self._pages = 0  # estimated
+        self._is_disk_full = False
+        self._wal_pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
         self._prefix = prefix
-        self._file, self._away = folder / DATABASE, folder / AWAY
-        self._tables = Tables(DATABASE, self.damage)
-        self._reserve = Reserve(folder)
-        self.found = JournalContents()
+        self._file, self._renamed_file = folder / DATABASE_FILE, folder / RENAMED_DATABASE_FILE
+        self._tables = Tables(DATABASE_FILE, self.damage)
+        self._reserve = DiskReserve(folder)
+        self.contents = JournalContents()
         self._open(now_ms)
 
     # --- opening --------------------------------------------------------------------------------------------------
 
     def _open(self, now_ms: int) -> None:
         try:
-            self._take_up(now_ms)
+            self._load_or_create(now_ms)
         except (sqlite3.Error, OSError) as error:
-            self._let_go()
-            self._put_back(self._aside(now_ms))
-            is_full = self._reserve.is_needed(error)
-            if is_full and self._reserve.free():
+            self._close_unchanged()
+            self._undo_quarantine(self._quarantine_dir(now_ms))
+            is_full = self._reserve.is_disk_full(error)
+            if is_full and self._reserve.release():
                 self.damage.clear()
-                self.found = JournalContents()
-                self._tables = Tables(DATABASE, self.damage)
+                self.contents = JournalContents()
+                self._tables = Tables(DATABASE_FILE, self.damage)
                 self._open(now_ms)
                 return
             code = sqlite3.SQLITE_FULL if is_full else getattr(error, "sqlite_errorcode", 0) & 0xFF
@@ -149,15 +149,15 @@ class Journal:
                 f"can't open {self._file}: {error} ({name}); the journal is unchanged: {advice}, then start again"
             ) from error
         except DataDirInvalid:
-            self._let_go()
+            self._close_unchanged()
             raise
-        self._reserve.keep()
+        self._reserve.allocate()
 
-    def _take_up(self, now_ms: int) -> None:
+    def _load_or_create(self, now_ms: int) -> None:
         node, boot = b"", 0
-        if self._away.exists() and not self._file.exists():  # a process was killed in `close_unchanged`
-            self._away.rename(self._file)
-        (self.folder / GONE).unlink(missing_ok=True)  # a process was killed in `remove_journal`
+        if self._renamed_file.exists() and not self._file.exists():  # a process was killed in `close_unchanged`
+            self._renamed_file.rename(self._file)
+        (self.folder / DELETED_DATABASE_FILE).unlink(missing_ok=True)  # a process was killed in `remove_journal`
         if not self._file.exists():
             self._connect()
         else:
@@ -181,7 +181,7 @@ class Journal:
                 "its jobs, and give this node another data directory"
             )
         if self.damage:
-            self._set_aside(now_ms)
+            self._quarantine(now_ms)
             self._connect()
             node = b""
         self.node = new_id(self._prefix) if not node else NodeId(node)
@@ -194,12 +194,12 @@ class Journal:
         self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # syncs the identity at every durability level
         sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
 
-    def _let_go(self) -> None:
+    def _close_unchanged(self) -> None:
         """Close the database, if it is open, without modifying its files."""
         close_unchanged(getattr(self, "_db", None), self._file)
 
     def _identity(self) -> dict[str, bytes]:
-        unsynced = b"" if self._sync == "FULL" else system_start()
+        unsynced = b"" if self._sync == "FULL" else system_boot_id()
         return {"node": self.node, "boot": str(self.boot).encode(), "cluster": self._cluster, "unsynced": unsynced}
 
     def _connect(self) -> None:
@@ -218,14 +218,14 @@ class Journal:
 
     def _read(self) -> tuple[bytes, int]:
         """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
-        wal = self._file.with_name(DATABASE + "-wal")
+        wal = self._file.with_name(DATABASE_FILE + "-wal")
         if not self._file.stat().st_size and wal.exists() and wal.stat().st_size:
             self.damage.append(f"{self._file.name} is empty, but {wal.name} is not")
             return b"", 0
         self._connect()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
         if version == 0 and not self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            self.damage += wal_damage(wal)
+            self.damage += find_wal_damage(wal)
             return b"", 0
         if version > VERSION:
             raise DataDirInvalid(
@@ -239,7 +239,7 @@ class Journal:
         meta = tables.read_meta(self._db)
         # If commits were not synced and the system has rebooted since, a power failure may have lost any part of the
         # WAL. That does not count as damage.
-        self.damage += wal_damage(wal, is_torn=meta.get("unsynced", b"") not in (b"", system_start()))
+        self.damage += find_wal_damage(wal, may_be_torn=meta.get("unsynced", b"") not in (b"", system_boot_id()))
         name = meta.get("cluster", self._cluster).decode(errors="replace")
         if name != self._cluster.decode() and not self._was_named(name):
             raise DataDirInvalid(
@@ -248,7 +248,7 @@ class Journal:
             )
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
-        self.found = tables.read(self._db, meta, version)
+        self.contents = tables.read(self._db, meta, version)
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
             self.damage.append("the node's identity is missing")
             return b"", 0
@@ -258,63 +258,63 @@ class Journal:
 
     def _migrate(self, version: int) -> None:
         """Migrate the journal from `version` to the current version, in one transaction."""
-        steps = "".join(MIGRATIONS[it] for it in range(version, VERSION))
-        self._reserve.free()
+        steps = "".join(MIGRATIONS[old_version] for old_version in range(version, VERSION))
+        self._reserve.release()
         try:
             self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
-            if version <= LAST_WITH_ROWS:
-                for found in self.found.segments:
-                    sql, rows = portions_op(found.segment, found.next_chunk, portions_of(found.contents))
+            if version <= LAST_ROW_PER_JOB_VERSION:
+                for segment in self.contents.segments:
+                    sql, rows = chunks_op(segment.segment, segment.next_chunk, split_into_chunks(segment.contents))
                     self._execute(sql, rows)
-                    self._execute(*self._tables.shelf_op(found.segment))
-                    found.next_chunk += len(rows)
-                    found.chunks_bytes = sum(len(body) for _, _, body, _ in rows)
+                    self._execute(*self._tables.segment_op(segment.segment))
+                    segment.next_chunk += len(rows)
+                    segment.chunks_bytes = sum(len(body) for _, _, body, _ in rows)
             self._db.execute("COMMIT")
         except sqlite3.Error as error:
-            if not self._reserve.is_needed(error):
+            if not self._reserve.is_disk_full(error):
                 raise
             raise DataDirInvalid(
                 f"can't migrate {self._file} from version {version} to version {VERSION} because the disk is full; "
                 "the journal is unchanged: free some disk space, then start again"
             ) from error
 
-    def _set_aside(self, now_ms: int) -> None:
+    def _quarantine(self, now_ms: int) -> None:
         """Move the damaged files aside for inspection, and keep their readable contents as outdated replicas."""
-        self._let_go()
-        aside = self._aside(now_ms)
-        aside.mkdir(mode=0o700)
+        self._close_unchanged()
+        quarantine_dir = self._quarantine_dir(now_ms)
+        quarantine_dir.mkdir(mode=0o700)
         for name in _FILES:
             with contextlib.suppress(FileNotFoundError):
-                (self.folder / name).rename(aside / name)
-        self.damage.append(f"the damaged files were moved to {aside}")
+                (self.folder / name).rename(quarantine_dir / name)
+        self.damage.append(f"the damaged files were moved to {quarantine_dir}")
         salvaged: list[StoredSegment] = []
-        for found in self.found.segments:
-            found.contents = consistent_subset(found.contents)
-            found.is_replica, found.is_damaged, found.last_index = True, True, 0
-            if found.contents.jobs or found.contents.schedules or found.entries:
-                salvaged.append(found)
-        self.found.segments = salvaged
-        self._tables = Tables(DATABASE, self.damage)
+        for segment in self.contents.segments:
+            segment.contents = consistent_subset(segment.contents)
+            segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
+            if segment.contents.jobs or segment.contents.schedules or segment.entries:
+                salvaged.append(segment)
+        self.contents.segments = salvaged
+        self._tables = Tables(DATABASE_FILE, self.damage)
 
-    def _aside(self, now_ms: int) -> Path:
+    def _quarantine_dir(self, now_ms: int) -> Path:
         return self.folder / f"damaged-{now_ms}"
 
-    def _put_back(self, aside: Path) -> None:
+    def _undo_quarantine(self, quarantine_dir: Path) -> None:
         """Move any quarantined files back, because the new journal could not be created."""
-        if aside.exists():
+        if quarantine_dir.exists():
             for name in _FILES:  # remove all new files first: a WAL must never lie beside the wrong database
                 (self.folder / name).unlink(missing_ok=True)
-            for file in aside.iterdir():
+            for file in quarantine_dir.iterdir():
                 file.rename(self.folder / file.name)
-            aside.rmdir()
+            quarantine_dir.rmdir()
 
     # --- writing --------------------------------------------------------------------------------------------------
 
-    def begin(
+    def start(
         self,
-        written: Callable[[int], None],
-        failed: Callable[[DiskFault, str], None],
-        has_room: Callable[[], None],
+        on_written: Callable[[int], None],
+        on_fault: Callable[[DiskFault, str], None],
+        on_space_available: Callable[[], None],
         *,
         is_optional: bool = False,
     ) -> None:
@@ -328,7 +328,7 @@ class Journal:
                 later node recovers its outdated contents.
         """
         self._is_optional = is_optional
-        self._written, self._failed, self._has_room = written, failed, has_room
+        self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
         self._thread = threading.Thread(target=self._run, name="zhero-journal", daemon=True)
         self._thread.start()
 
@@ -348,66 +348,66 @@ class Journal:
     def _run(self) -> None:
         while True:
             try:
-                first = self._queue.get(timeout=LOOK_S if self._full else None)
+                first = self._queue.get(timeout=FREE_SPACE_CHECK_S if self._is_disk_full else None)
             except Empty:  # nothing to write, but a full disk may have free space again
-                if not self._settle():
+                if not self._maintain():
                     return
                 continue
             batch = [] if first is None else [first]
-            last = first is None
-            while not (last or self._queue.empty()) and len(batch) < GROUP_COUNT:
+            is_last = first is None
+            while not (is_last or self._queue.empty()) and len(batch) < GROUP_COMMIT_MAX_COUNT:
                 more = self._queue.get()
-                last = more is None
+                is_last = more is None
                 if more is not None:
                     batch.append(more)
             if batch and not self._write(batch):
                 return
-            if last:
+            if is_last:
                 return
 
     def _write(self, batch: list[Persist]) -> bool:
         """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
         try:
-            ops = list(together(op for persist in batch for step in persist.ops for op in self._tables.ops(step)))
+            ops = list(merge_ops(op for persist in batch for step in persist.ops for op in self._tables.ops(step)))
             while True:
                 try:
                     self._commit(ops)
                 except sqlite3.Error as error:
                     with contextlib.suppress(sqlite3.Error):
                         self._db.execute("ROLLBACK")
-                    if not self._reserve.is_needed(error):
+                    if not self._reserve.is_disk_full(error):
                         raise
-                    if not self._wait_for_room():
+                    if not self._wait_for_space():
                         return False
                 else:
                     break
         except Exception as error:  # after any other error, the contents of the disk are unknown
             return self._fail(error)
-        self._written(batch[-1].ticket)
-        self._pages += pages_of(ops)
-        return self._settle()
+        self._on_written(batch[-1].ticket)
+        self._wal_pages += estimate_pages(ops)
+        return self._maintain()
 
     def _fail(self, error: Exception) -> bool:
         name = getattr(error, "sqlite_errorname", type(error).__name__)
         if self._is_optional:
-            self._let_go()
+            self._close_unchanged()
             with contextlib.suppress(OSError):
-                remove(self.folder)
-        self._failed(DiskFault.FAILED, f"{self._file}: {error} ({name})")
+                remove_journal(self.folder)
+        self._on_fault(DiskFault.FAILED, f"{self._file}: {error} ({name})")
         return False
 
-    def _settle(self) -> bool:
+    def _maintain(self) -> bool:
         """Checkpoint a long WAL, and report if a full disk has space again, including space for the reserve.
 
         Return False if writing must stop.
         """
         try:
-            is_short = self._pages < WAL_PAGES or self._checkpoint()
+            is_wal_short = self._wal_pages < WAL_CHECKPOINT_PAGES or self._checkpoint()
         except sqlite3.Error as error:
             return self._fail(error)
-        if self._full and is_short and self._reserve.keep():
-            self._full = False
-            self._has_room()
+        if self._is_disk_full and is_wal_short and self._reserve.allocate():
+            self._is_disk_full = False
+            self._on_space_available()
         return True
 
     def _checkpoint(self) -> bool:
@@ -416,12 +416,12 @@ class Journal:
             try:
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
             except sqlite3.Error as error:
-                if not self._reserve.is_needed(error):
+                if not self._reserve.is_disk_full(error):
                     raise
-                if not self._make_room():
+                if not self._release_reserve():
                     return False
             else:
-                self._pages = 0
+                self._wal_pages = 0
                 return True
 
     def _commit(self, ops: list[Op]) -> None:
@@ -441,26 +441,29 @@ class Journal:
             return
         rows_max = self._rows_max(rows)
         for first in range(0, len(rows), rows_max):
-            part = rows[first : first + rows_max]
-            one = f"({', '.join('?' * len(part[0]))})"
-            self._db.execute(f"{head}{', '.join([one] * len(part))}{tail}", [value for row in part for value in row])
+            row_group = rows[first : first + rows_max]
+            placeholders = f"({', '.join('?' * len(row_group[0]))})"
+            self._db.execute(
+                f"{head}{', '.join([placeholders] * len(row_group))}{tail}",
+                [value for row in row_group for value in row],
+            )
 
     def _rows_max(self, rows: list[tuple[Any, ...]]) -> int:
         """Return how many of these rows fit into one statement. SQLite before 3.32 allows only 999 values."""
-        return min(ROWS_COUNT, self._values_max // len(rows[0])) if rows else ROWS_COUNT
+        return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
 
-    def _make_room(self) -> bool:
+    def _release_reserve(self) -> bool:
         """Report the full disk once, and release the reserved space. Return whether there was any to release."""
-        had = self._reserve.free()
-        if not self._full:
-            self._full = True
-            self._failed(DiskFault.FULL, str(self._file))
-        return had
+        had_reserve = self._reserve.release()
+        if not self._is_disk_full:
+            self._is_disk_full = True
+            self._on_fault(DiskFault.FULL, str(self._file))
+        return had_reserve
 
-    def _wait_for_room(self) -> bool:
+    def _wait_for_space(self) -> bool:
         """Release the reserve or wait briefly, because the disk is full. Return whether to retry the write."""
-        if not self._make_room():
+        if not self._release_reserve():
             if self._closing.is_set():
                 return False
-            time.sleep(AGAIN_S)
+            time.sleep(FULL_DISK_RETRY_S)
         return True

@@ -15,17 +15,17 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.values import NodeId
-from .data_dir import AWAY, DATABASE, sync_directory
+from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, sync_directory
 from .tables import VERSION, Tables
 
-LOOK_MAX_BYTES = 32 * 1024 * 1024
+INSPECT_MAX_BYTES = 32 * 1024 * 1024
 """Size above which a journal is assumed to contain jobs and is not read."""
-GONE = f"{DATABASE}.gone"
+DELETED_DATABASE_FILE = f"{DATABASE_FILE}.gone"
 """The temporary name of the database while it is being removed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Leftover:
+class JournalSummary:
     """A summary of the contents of an orphaned journal.
 
     Attributes:
@@ -36,48 +36,48 @@ class Leftover:
     """
 
     jobs: int | None
-    copies: frozenset[NodeId] = frozenset()
-    is_remembered: bool = False
+    replica_sources: frozenset[NodeId] = frozenset()
+    has_retained_state: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
         """Return whether the journal may have jobs of its own, or replicas of a node that is not in `alive`."""
-        return self.jobs != 0 or not self.copies <= set(alive)
+        return self.jobs != 0 or not self.replica_sources <= set(alive)
 
 
-def leftover(folder: Path) -> Leftover:
+def inspect_journal(folder: Path) -> JournalSummary:
     """Summarize the journal in a directory that this process has locked."""
-    file = folder / DATABASE
+    file = folder / DATABASE_FILE
     try:
-        if (folder / AWAY).exists() and not file.exists():  # an earlier inspection was killed
-            (folder / AWAY).rename(file)
-        size = sum(it.stat().st_size for it in (file, file.with_name(f"{DATABASE}-wal")) if it.exists())
-        if size > LOOK_MAX_BYTES:
-            return Leftover(None)
+        if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():  # an earlier inspection was killed
+            (folder / RENAMED_DATABASE_FILE).rename(file)
+        size = sum(path.stat().st_size for path in (file, file.with_name(f"{DATABASE_FILE}-wal")) if path.exists())
+        if size > INSPECT_MAX_BYTES:
+            return JournalSummary(None)
         db = sqlite3.connect(file, isolation_level=None)
     except (sqlite3.Error, OSError):
-        return Leftover(None)
+        return JournalSummary(None)
     damage: list[str] = []
-    tables = Tables(DATABASE, damage)
+    tables = Tables(DATABASE_FILE, damage)
     try:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
         (version,) = db.execute("PRAGMA user_version").fetchone()
         if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            return Leftover(0)
+            return JournalSummary(0)
         if version > VERSION:
-            return Leftover(None)
-        found = tables.read(db, tables.read_meta(db), version)
-        jobs, copies, is_remembered = 0, set[NodeId](), False
-        for shelf in found.segments:
-            shard = rebuild_shard(shelf, Limits())
+            return JournalSummary(None)
+        contents = tables.read(db, tables.read_meta(db), version)
+        jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
+        for segment in contents.segments:
+            shard = rebuild_shard(segment, Limits())
             count = len(shard) + len(shard.dead)
-            if not shelf.is_replica:
+            if not segment.is_replica:
                 jobs += count
-                is_remembered = is_remembered or bool(shard.schedules or len(shard.results))
+                has_retained_state = has_retained_state or bool(shard.schedules or len(shard.results))
             elif count:
-                copies.add(shelf.shard_id.primary.node)
-        return Leftover(None if damage else jobs, frozenset(copies), is_remembered)
+                replica_sources.add(segment.shard_id.primary.node)
+        return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state)
     except Exception:  # the file may contain anything
-        return Leftover(None)
+        return JournalSummary(None)
     finally:
         close_unchanged(db, file)
 
@@ -88,17 +88,17 @@ def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
     On close, SQLite checkpoints and deletes the WAL, unless the database file has been moved. So the file is renamed
     during the close.
     """
-    away = file.with_name(AWAY)
+    renamed = file.with_name(RENAMED_DATABASE_FILE)
     with contextlib.suppress(OSError):
-        file.rename(away)
+        file.rename(renamed)
     if db is not None:
         with contextlib.suppress(sqlite3.Error):
             db.close()
     with contextlib.suppress(OSError):
-        away.rename(file)
+        renamed.rename(file)
 
 
-def remove(folder: Path) -> None:
+def remove_journal(folder: Path) -> None:
     """Remove the journal from a directory that this process has locked. The directory stays for the next node.
 
     A crash during removal leaves either the whole journal or nothing that a node would read.
@@ -106,8 +106,8 @@ def remove(folder: Path) -> None:
     Raises:
         OSError: The files cannot be removed.
     """
-    gone = folder / GONE
-    (folder / DATABASE).rename(gone)
+    deleted = folder / DELETED_DATABASE_FILE
+    (folder / DATABASE_FILE).rename(deleted)
     sync_directory(folder)
-    for name in (f"{DATABASE}-wal", f"{DATABASE}-shm", GONE):
+    for name in (f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm", DELETED_DATABASE_FILE):
         (folder / name).unlink(missing_ok=True)

@@ -14,31 +14,31 @@ from ...core.schema.journal import JournalChunk
 from ...core.schema.records import BroadcastRecord, Chunk, JobRecord
 from ...core.schema.values import JobId
 
-LAST_WITH_ROWS = 2
-PORTION_COUNT = 500
+LAST_ROW_PER_JOB_VERSION = 2
+CHUNK_JOBS_MAX_COUNT = 500
 """Limit on the jobs in one chunk, so that a row fits SQLite's size limit even with the largest jobs."""
-_READY, _DELAYED, _LIVE, _DEAD, _SPREAD = range(5)
+_READY, _DELAYED, _LIVE, _DEAD, _BROADCAST = range(5)
 _KEYED = 8
 
 
 @dataclass(slots=True)
-class _SpreadRow:
+class _BroadcastRow:
     """The row body of a broadcast in progress."""
 
     record: JobRecord
-    parts: BroadcastRecord
-    open: list[JobRecord]
+    children: BroadcastRecord
+    unfinished: list[JobRecord]
 
 
 _, _unpack_record = packer(JobRecord, "record")
-_, _unpack_spread = packer(_SpreadRow, "all")
+_, _unpack_broadcast = packer(_BroadcastRow, "all")
 
 
-def chunks_of(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]:
+def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]:
     """Group rows of `(segment, job id, kind, body)` into one chunk per segment."""
     chunks: dict[int, Chunk] = {}
-    for shelf, raw, kind, body in rows:
-        chunk, job = chunks.setdefault(shelf, Chunk()), JobId(int.from_bytes(raw))
+    for segment, raw, kind, body in rows:
+        chunk, job = chunks.setdefault(segment, Chunk()), JobId(int.from_bytes(raw))
         if kind & _KEYED:
             chunk.keyed.append(job)
         kind &= ~_KEYED
@@ -46,21 +46,21 @@ def chunks_of(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]
             (chunk.ready if kind == _READY else chunk.delayed).append((job, body))
         elif kind in (_LIVE, _DEAD):
             (chunk.records if kind == _LIVE else chunk.dead).append(_unpack_record(body))
-        elif kind == _SPREAD:
-            spread: _SpreadRow = _unpack_spread(body)
-            chunk.records += [spread.record, *spread.open]
-            chunk.broadcasts.append(spread.parts)
+        elif kind == _BROADCAST:
+            broadcast: _BroadcastRow = _unpack_broadcast(body)
+            chunk.records += [broadcast.record, *broadcast.unfinished]
+            chunk.broadcasts.append(broadcast.children)
     return chunks
 
 
-def portions_of(chunk: Chunk) -> list[JournalChunk]:
+def split_into_chunks(chunk: Chunk) -> list[JournalChunk]:
     """Split a segment's jobs into journal chunks of the current format."""
     keyed = set(chunk.keyed)
     records = [record.job for record in chunk.records]
     chunks = [Chunk(records=chunk.records, broadcasts=chunk.broadcasts, keyed=[job for job in records if job in keyed])]
-    for first in range(0, max(len(chunk.ready), len(chunk.delayed), len(chunk.dead)), PORTION_COUNT):
-        some = slice(first, first + PORTION_COUNT)
-        made = Chunk(ready=chunk.ready[some], delayed=chunk.delayed[some], dead=chunk.dead[some])
-        made.keyed = [job for job in made.jobs if job in keyed]
-        chunks.append(made)
+    for first in range(0, max(len(chunk.ready), len(chunk.delayed), len(chunk.dead)), CHUNK_JOBS_MAX_COUNT):
+        window = slice(first, first + CHUNK_JOBS_MAX_COUNT)
+        next_chunk = Chunk(ready=chunk.ready[window], delayed=chunk.delayed[window], dead=chunk.dead[window])
+        next_chunk.keyed = [job for job in next_chunk.jobs if job in keyed]
+        chunks.append(next_chunk)
     return [JournalChunk(chunk, []) for chunk in chunks]

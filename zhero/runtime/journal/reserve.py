@@ -6,7 +6,7 @@ import errno
 import os
 from pathlib import Path
 
-from .data_dir import private
+from .data_dir import private_opener
 
 RESERVE_BYTES = 4 * 1024 * 1024
 PROBE_BYTES = 1024 * 1024
@@ -16,27 +16,27 @@ _RANDOM_BYTES = 1024 * 1024 + 1
 
 It exceeds the compression window of file systems, and is odd so that no two blocks can be deduplicated.
 """
-_NO_ROOM = {errno.ENOSPC, errno.EDQUOT}
+_NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 
 
-class Reserve:
+class DiskReserve:
     """A placeholder file that is deleted to free space when the disk is full."""
 
     def __init__(self, folder: Path) -> None:
         self._file = folder / "reserve"
         self._probe = folder / "probe"
 
-    def keep(self) -> bool:
+    def allocate(self) -> bool:
         """Create the file unless it exists. Return False if that fails, for example for lack of space."""
         try:
-            if not self._is_kept():
+            if not self._is_allocated():
                 self._write(self._file, RESERVE_BYTES)
         except OSError:
-            self.free()
+            self.release()
             return False
         return True
 
-    def free(self) -> bool:
+    def release(self) -> bool:
         """Delete the file. Return whether it existed."""
         try:
             self._file.unlink()
@@ -44,23 +44,23 @@ class Reserve:
             return False
         return True
 
-    def is_needed(self, error: Exception) -> bool:
+    def is_disk_full(self, error: Exception) -> bool:
         """Return whether the error was caused by a full disk or an exhausted quota."""
         if isinstance(error, OSError):
-            return error.errno in _NO_ROOM
+            return error.errno in _NO_SPACE_ERRNOS
         name = getattr(error, "sqlite_errorname", "")
         if name != "SQLITE_IOERR_WRITE":
             return name == "SQLITE_FULL"
         # SQLite reports an exhausted quota as a generic I/O error. A test write reveals the real error code.
         try:
             self._write(self._probe, PROBE_BYTES)
-        except OSError as told:
-            return told.errno in _NO_ROOM
+        except OSError as probe_error:
+            return probe_error.errno in _NO_SPACE_ERRNOS
         finally:
             self._probe.unlink(missing_ok=True)
         return False
 
-    def _is_kept(self) -> bool:
+    def _is_allocated(self) -> bool:
         if not self._file.exists() or self._file.stat().st_size != RESERVE_BYTES:
             return False
         with self._file.open("rb") as stream:
@@ -69,6 +69,6 @@ class Reserve:
     def _write(self, file: Path, size: int) -> None:
         """Fill a file with random bytes, which take up space even on a compressing file system."""
         noise = os.urandom(min(size, _RANDOM_BYTES))
-        with open(file, "wb", opener=private) as stream:
+        with open(file, "wb", opener=private_opener) as stream:
             for start in range(0, size, len(noise)):
                 stream.write(noise[: size - start])

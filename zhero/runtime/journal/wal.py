@@ -18,7 +18,7 @@ import struct
 from pathlib import Path
 
 
-def wal_damage(file: Path, *, is_torn: bool = False) -> list[str]:
+def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
     """Return descriptions of the damage in a WAL file. A missing or torn end is not damage.
 
     Args:
@@ -30,35 +30,35 @@ def wal_damage(file: Path, *, is_torn: bool = False) -> list[str]:
         return []
     if len(data) < 32:
         return []
-    magic, _, page = struct.unpack(">III", data[:12])
-    if magic not in (0x377F0682, 0x377F0683) or not 512 <= page <= 65536:
+    magic, _, page_size = struct.unpack(">III", data[:12])
+    if magic not in (0x377F0682, 0x377F0683) or not 512 <= page_size <= 65536:
         return [f"{file.name}: not a WAL file"] if any(data) else []
     order = ">" if magic & 1 else "<"
-    salts, size = data[16:24], page + 24
+    salts, frame_size = data[16:24], page_size + 24
     sums = struct.unpack(">II", data[24:32])
     if _wal_sum(data[:24], (0, 0), order) != sums:
         return [f"{file.name}: the header is damaged"]
-    broken, is_over = None, False  # the first bad frame, and whether its transaction has committed
-    for first in range(32, len(data) - size + 1, size):
-        frame = data[first : first + size]
-        is_ours = frame[8:16] == salts  # otherwise it is from an earlier use of the file, or damaged
-        if broken is None:
+    first_bad_frame, is_committed = None, False  # the first bad frame, and whether its transaction has committed
+    for offset in range(32, len(data) - frame_size + 1, frame_size):
+        frame = data[offset : offset + frame_size]
+        is_current = frame[8:16] == salts  # otherwise it is from an earlier use of the file, or damaged
+        if first_bad_frame is None:
             sums = _wal_sum(frame[24:], _wal_sum(frame[:8], sums, order), order)
-            if not is_ours or sums != struct.unpack(">II", frame[16:24]):
-                broken = (first - 32) // size
-                if is_torn:
+            if not is_current or sums != struct.unpack(">II", frame[16:24]):
+                first_bad_frame = (offset - 32) // frame_size
+                if may_be_torn:
                     return []
-        elif is_ours and is_over:
-            return [f"{file.name}: frame {broken} is damaged, and later transactions follow it"]
-        if broken is not None and is_ours and any(frame[4:8]):  # only commit frames store the database size
-            is_over = True
+        elif is_current and is_committed:
+            return [f"{file.name}: frame {first_bad_frame} is damaged, and later transactions follow it"]
+        if first_bad_frame is not None and is_current and any(frame[4:8]):  # only commit frames store the database size
+            is_committed = True
     return []
 
 
 def _wal_sum(data: bytes, sums: tuple[int, ...], order: str) -> tuple[int, ...]:
-    one, two = sums
+    sum1, sum2 = sums
     words = struct.unpack(f"{order}{len(data) // 4}I", data)
-    for at in range(0, len(words), 2):
-        one = (one + words[at] + two) & 0xFFFFFFFF
-        two = (two + words[at + 1] + one) & 0xFFFFFFFF
-    return one, two
+    for index in range(0, len(words), 2):
+        sum1 = (sum1 + words[index] + sum2) & 0xFFFFFFFF
+        sum2 = (sum2 + words[index + 1] + sum1) & 0xFFFFFFFF
+    return sum1, sum2

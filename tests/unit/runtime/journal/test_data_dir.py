@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zhero.errors import DataDirInvalid, DataDirLocked
-from zhero.runtime.journal.data_dir import DATABASE, DataDir, slot, unheld
+from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir, lock_free_slot, unlocked_slots
 from zhero.runtime.journal.journal import Journal
 
 
@@ -37,18 +37,18 @@ def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
         held.close()
     finally:
         os.umask(before)
-    assert {"lock", "place", "reserve", DATABASE, f"{DATABASE}-wal"} <= found.keys()
+    assert {"lock", "place", "reserve", DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= found.keys()
     assert found.pop("data") == 0o700
     assert set(found.values()) == {0o600}
 
 
 def test_readable_journal_is_made_private(tmp_path: Path) -> None:
     Journal(tmp_path, "shop", "process", 1).close()
-    (tmp_path / DATABASE).chmod(0o644)
+    (tmp_path / DATABASE_FILE).chmod(0o644)
     journal = Journal(tmp_path, "shop", "process", 2)
     found = modes(tmp_path)
     journal.close()
-    assert {found[DATABASE], found[f"{DATABASE}-wal"]} == {0o600}
+    assert {found[DATABASE_FILE], found[f"{DATABASE_FILE}-wal"]} == {0o600}
 
 
 def test_world_writable_directory_is_refused(tmp_path: Path) -> None:
@@ -62,10 +62,10 @@ def test_world_writable_directory_is_refused(tmp_path: Path) -> None:
 def test_node_locks_the_lowest_free_slot(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     warnings: list[str] = []
-    held = [slot(root, warnings) for _ in range(3)]
+    held = [lock_free_slot(root, warnings) for _ in range(3)]
     assert [it.folder.name for it in held] == ["0", "1", "2"]
     held[1].close()
-    again = slot(root, warnings)
+    again = lock_free_slot(root, warnings)
     assert again.folder.name == "1"
     assert warnings == []
     assert (tmp_path / ".zhero" / ".gitignore").read_text() == "*\n"
@@ -86,32 +86,32 @@ def test_slot_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(os, "open", refuse)
     monkeypatch.setattr(os, "access", lambda path, mode: path != anothers and access(path, mode))
     warnings: list[str] = []
-    held = slot(tmp_path / "shop", warnings)
+    held = lock_free_slot(tmp_path / "shop", warnings)
     held.close()
     assert (held.folder.name, warnings) == ("1", [])
 
 
 def test_only_unlocked_slots_with_a_journal_are_listed(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
-    held = [slot(root, []) for _ in range(3)]
+    held = [lock_free_slot(root, []) for _ in range(3)]
     for it in held[:2]:
-        (it.folder / DATABASE).touch()
-    assert list(unheld(root)) == []
+        (it.folder / DATABASE_FILE).touch()
+    assert list(unlocked_slots(root)) == []
     held[1].close()
     held[2].close()
-    assert list(unheld(root)) == [root / "1"]
+    assert list(unlocked_slots(root)) == [root / "1"]
     held[0].close()
 
 
 def test_copied_directory_is_refused(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
-    slot(root, []).close()
+    lock_free_slot(root, []).close()
     shutil.move(root / "0", tmp_path / "backup")
     shutil.copytree(tmp_path / "backup", root / "0")
     with pytest.raises(DataDirInvalid, match=r"was copied or restored.*remove"):
         DataDir(root / "0")
     warnings: list[str] = []
-    found = slot(root, warnings)
+    found = lock_free_slot(root, warnings)
     assert found.folder.name == "1"
     assert len(warnings) == 1
     found.close()
@@ -167,4 +167,4 @@ def test_path_under_a_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataDirInvalid, match="can't use"):
         DataDir(tmp_path / "file" / "data")
     with pytest.raises(DataDirInvalid, match="can't use"):
-        slot(tmp_path / "file", [])
+        lock_free_slot(tmp_path / "file", [])

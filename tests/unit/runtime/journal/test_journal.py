@@ -71,11 +71,11 @@ from zhero.core.schema.values import (
 )
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver import open_journal_in
-from zhero.runtime.journal.data_dir import DATABASE, DataDir
+from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir
 from zhero.runtime.journal.journal import PAGE_BYTES, VERSION, Journal
-from zhero.runtime.journal.reserve import RESERVE_BYTES, Reserve
+from zhero.runtime.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero.runtime.journal.tables import Op
-from zhero.runtime.journal.wal import wal_damage
+from zhero.runtime.journal.wal import find_wal_damage
 from zhero.sim.surroundings.disk import Disk
 
 PATIENCE_S = 60.0
@@ -97,7 +97,7 @@ class Kept:
         self.is_faulty = threading.Event()
         self._written = 0
         self._changed = threading.Condition()
-        journal.begin(self._on_written, self._on_fault, self.has_room.set)
+        journal.start(self._on_written, self._on_fault, self.has_room.set)
 
     def _on_written(self, ticket: int) -> None:
         with self._changed:
@@ -201,7 +201,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
     with opened(tmp_path, level=level) as kept:
         assert kept.journal.damage == []
         assert (kept.journal.node, kept.journal.boot) == (node, boot + 1)
-        (shelf,) = kept.journal.found.segments
+        (shelf,) = kept.journal.contents.segments
         again = rebuilt(kept.journal)
         assert told(again) == told(home.log.shard)
         assert (shelf.last_index > 0) == (count > 20_000)
@@ -210,7 +210,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
 
 
 def rebuilt(journal: Journal) -> Shard:
-    (shelf,) = journal.found.segments
+    (shelf,) = journal.contents.segments
     shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
     shard.import_chunk(shelf.contents)
     shard.epoch, shard.last_index = shelf.epoch, max(0, shelf.last_index)
@@ -231,7 +231,7 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
                 kept.append(persist)
                 ticket += 1
         kept.wait(ticket)
-    db = sqlite3.connect(tmp_path / DATABASE)
+    db = sqlite3.connect(tmp_path / DATABASE_FILE)
     assert db.execute("SELECT count(*) FROM portions").fetchone() == (0,)
     assert db.execute("SELECT count(*) FROM log").fetchone() == (0,)
     db.close()
@@ -246,8 +246,8 @@ def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:
         kept.append(Persist(2, [DeleteSegment(1), ClusterMetadata([OTHER.node], None)]))
         kept.wait(2)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.segments == []
-        assert kept.journal.found.metadata == ClusterMetadata([OTHER.node], None)
+        assert kept.journal.contents.segments == []
+        assert kept.journal.contents.metadata == ClusterMetadata([OTHER.node], None)
 
 
 def test_incomplete_replica_is_not_restored(tmp_path: Path) -> None:
@@ -256,7 +256,7 @@ def test_incomplete_replica_is_not_restored(tmp_path: Path) -> None:
         kept.append(Persist(1, [CreateSegment(1, shard_id, True, 5)]))
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.segments == []
+        assert kept.journal.contents.segments == []
 
 
 def test_boot_time_increases_even_if_the_clock_goes_back(tmp_path: Path) -> None:
@@ -271,7 +271,7 @@ def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) ->
         pass
     with pytest.raises(DataDirInvalid, match=r"holds the journal of cluster 'shop'.*another data directory"):
         Journal(tmp_path, "bakery", "process", NOW_MS)
-    db = sqlite3.connect(tmp_path / DATABASE)
+    db = sqlite3.connect(tmp_path / DATABASE_FILE)
     db.execute("PRAGMA user_version = 99")
     db.close()
     with pytest.raises(
@@ -296,12 +296,12 @@ def files_of(folder: Path, into: Path) -> Path:
     """Copy the database files as they are, because an open journal locks out other connections."""
     into.mkdir(exist_ok=True)
     for end in ("", "-wal"):
-        (into / (DATABASE + end)).write_bytes((folder / (DATABASE + end)).read_bytes())
+        (into / (DATABASE_FILE + end)).write_bytes((folder / (DATABASE_FILE + end)).read_bytes())
     return into
 
 
 def portions_count(folder: Path) -> int:
-    with contextlib.closing(sqlite3.connect(folder / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(folder / DATABASE_FILE)) as db:
         (count,) = db.execute("SELECT count(*) FROM portions").fetchone()
     return int(count)
 
@@ -328,7 +328,7 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
             kept.wait(persist.ticket)
         with opened(tmp_path) as kept:
             assert kept.journal.damage == []
-            (shelf,) = kept.journal.found.segments
+            (shelf,) = kept.journal.contents.segments
             assert shelf.entries == []
             again = rebuilt(kept.journal)
             again.check()
@@ -381,12 +381,12 @@ def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
     written(tmp_path, 60_000)
     assert portions_count(tmp_path) > 1
-    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.execute("UPDATE portions SET body = zeroblob(length(body)) WHERE number = 2")
         db.commit()
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
         assert "checksum mismatch in job chunk 2" in kept.journal.damage
-        (shelf,) = kept.journal.found.segments
+        (shelf,) = kept.journal.contents.segments
         assert shelf.is_damaged
         assert 20_000 < len(rebuilt(kept.journal)) < 60_000
 
@@ -402,7 +402,7 @@ def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
         )
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.segments == []
+        assert kept.journal.contents.segments == []
         persist = Home().decide(put(50_000, 30_000))
         assert persist is not None
         kept.append(persist)
@@ -428,20 +428,20 @@ def sum_of(number: int, *parts: bytes) -> int:
 
 
 def version_of(folder: Path) -> int:
-    with contextlib.closing(sqlite3.connect(folder / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(folder / DATABASE_FILE)) as db:
         (version,) = db.execute("PRAGMA user_version").fetchone()
     return int(version)
 
 
 def schema_of(folder: Path) -> list[tuple[str, str]]:
-    with contextlib.closing(sqlite3.connect(folder / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(folder / DATABASE_FILE)) as db:
         return db.execute("SELECT name, sql FROM sqlite_master ORDER BY name").fetchall()
 
 
 def summary_of(journal: Journal) -> dict[str, Counter[str]]:
     """Count the jobs, schedules and results in each shard of the journal, by their description."""
     found: dict[str, Counter[str]] = {}
-    for shelf in journal.found.segments:
+    for shelf in journal.contents.segments:
         shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
         shard.import_chunk(shelf.contents)
         for entry in shelf.entries:
@@ -486,7 +486,7 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
         pass
     folder = tmp_path / "old"
     folder.mkdir()
-    shutil.copy(old, folder / DATABASE)
+    shutil.copy(old, folder / DATABASE_FILE)
     with opened(folder, "golden") as kept:
         assert not kept.journal.damage
         assert kept.journal.node.hex() == "2256aff836761e694366e1b6b0e863ae"
@@ -502,7 +502,7 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
 def test_migration_on_full_disk_leaves_journal_unchanged(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shutil.copy(old, tmp_path / DATABASE)
+    shutil.copy(old, tmp_path / DATABASE_FILE)
     version = version_of(tmp_path)
     connect = Journal._connect
 
@@ -541,11 +541,11 @@ FORMS = [
 def test_valid_rows_in_unknown_format_are_refused_unchanged(
     tmp_path: Path, version: int, table: str, number: str, over: str
 ) -> None:
-    shutil.copy(OLD[min(version, VERSION - 1) - 1], tmp_path / DATABASE)
+    shutil.copy(OLD[min(version, VERSION - 1) - 1], tmp_path / DATABASE_FILE)
     if version == VERSION:
         with opened(tmp_path, "golden"):
             pass
-    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.create_function("xor", 2, xor)
         where = "WHERE kind & 7 > 1" if table == "jobs" else ""  # the bodies of queued jobs are raw bytes
         db.execute(f"UPDATE {table} SET body = ? {where}", [packb("of another time")])
@@ -556,14 +556,14 @@ def test_valid_rows_in_unknown_format_are_refused_unchanged(
     with pytest.raises(DataDirInvalid, match=r"unknown format: .* version that wrote it .* another data directory"):
         Journal(tmp_path, "golden", "process", NOW_MS)
     assert version_of(tmp_path) == version
-    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         assert list(db.iterdump()) == before
 
 
 def test_journal_without_a_version_counts_as_damaged(tmp_path: Path) -> None:
     with opened(tmp_path):
         pass
-    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.execute("PRAGMA user_version = 0")
     with opened(tmp_path) as kept:
         assert any("unknown format version 0" in text for text in kept.journal.damage)
@@ -588,19 +588,19 @@ def written(folder: Path, count: int = 20_000) -> bytes:
 def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
     node = written(tmp_path)
     rng = random.Random(seed)
-    file = tmp_path / DATABASE
+    file = tmp_path / DATABASE_FILE
     data = bytearray(file.read_bytes())
     data[rng.randrange(100, len(data))] ^= 1 << rng.randrange(8)
     file.write_bytes(data)
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        found = kept.journal.found.segments
+        found = kept.journal.contents.segments
         if not kept.journal.damage:
             assert kept.journal.node == node
             assert len(rebuilt(kept.journal)) == 20_100
             return
         assert kept.journal.node != node  # a new identity, so that the replicas on other nodes take precedence
         assert all(it.is_replica and it.is_damaged and it.last_index == 0 for it in found)
-        assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE).exists()
+        assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE_FILE).exists()
 
 
 @pytest.mark.parametrize("gone", [True, False])
@@ -615,7 +615,7 @@ def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool)
         assert persist is not None
         kept.append(persist)
         kept.wait(persist.ticket)
-    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         assert db.execute("SELECT count(*) FROM headers").fetchone() == (3,)
         db.execute("DELETE FROM headers WHERE number = 1" if gone else "UPDATE headers SET crc = 0 WHERE number = 1")
         db.commit()
@@ -628,21 +628,21 @@ def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool)
 
 
 def test_empty_database_is_damaged_only_if_wal_has_data(tmp_path: Path) -> None:
-    (tmp_path / DATABASE).touch()
+    (tmp_path / DATABASE_FILE).touch()
     with opened(tmp_path) as kept:
         assert kept.journal.damage == []
     killed(tmp_path, tmp_path / "left")
-    (tmp_path / "left" / DATABASE).write_bytes(b"")
+    (tmp_path / "left" / DATABASE_FILE).write_bytes(b"")
     with opened(tmp_path / "left", now_ms=NOW_MS + 10) as kept:
-        assert kept.journal.damage[0] == f"{DATABASE} is empty, but {DATABASE}-wal is not"
+        assert kept.journal.damage[0] == f"{DATABASE_FILE} is empty, but {DATABASE_FILE}-wal is not"
         assert len(kept.journal.damage) == 2
-        assert (tmp_path / "left" / f"damaged-{NOW_MS + 10}" / f"{DATABASE}-wal").stat().st_size
+        assert (tmp_path / "left" / f"damaged-{NOW_MS + 10}" / f"{DATABASE_FILE}-wal").stat().st_size
 
 
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5, 0.9])
 def test_truncated_journal_is_quarantined(tmp_path: Path, share: float) -> None:
     node = written(tmp_path)
-    file = tmp_path / DATABASE
+    file = tmp_path / DATABASE_FILE
     size = file.stat().st_size
     with file.open("r+b") as opened_file:
         opened_file.truncate(int(size * share))
@@ -667,10 +667,10 @@ def killed(folder: Path, into: Path) -> None:
 
 def test_torn_wal_tail_loses_only_the_last_write(tmp_path: Path) -> None:
     killed(tmp_path, tmp_path / "left")
-    wal = tmp_path / "left" / (DATABASE + "-wal")
+    wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     with wal.open("r+b") as file:
         file.truncate(wal.stat().st_size - 1_000)
-    assert wal_damage(wal) == []
+    assert find_wal_damage(wal) == []
     with opened(tmp_path / "left") as kept:
         assert kept.journal.damage == []
         assert len(rebuilt(kept.journal)) == 29 * 20
@@ -699,7 +699,7 @@ def test_power_failure_loses_only_unsynced_commits(
     """At level "power" that is only the last commit; at level "process" it can be any commit since the start."""
     rng = random.Random(seed)
     system_starts(monkeypatch, tmp_path, "first")
-    folder, wal = tmp_path / "data", f"{DATABASE}-wal"
+    folder, wal = tmp_path / "data", f"{DATABASE_FILE}-wal"
     folder.mkdir()
     home = Home()
     with opened(folder, level=level) as kept:
@@ -719,13 +719,13 @@ def test_power_failure_loses_only_unsynced_commits(
     system_starts(monkeypatch, tmp_path, "second")
     with opened(left, level=level) as kept:
         assert (kept.journal.damage, kept.journal.node) == ([], node)
-        found = len(rebuilt(kept.journal)) if kept.journal.found.segments else 0
+        found = len(rebuilt(kept.journal)) if kept.journal.contents.segments else 0
         assert found in [700 * count for count in (*range(synced, 12), 19)]
 
 
 def break_middle(folder: Path) -> None:
     """Zero one page in the middle of the WAL."""
-    wal = folder / f"{DATABASE}-wal"
+    wal = folder / f"{DATABASE_FILE}-wal"
     data = wal.read_bytes()
     middle = len(data) // 2
     wal.write_bytes(data[:middle] + bytes(4096) + data[middle + 4096 :])
@@ -742,8 +742,8 @@ def test_lost_wal_page_without_a_reboot_is_damage(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize("place", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
 def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, place: int) -> None:
     killed(tmp_path, tmp_path / "left")
-    wal = tmp_path / "left" / (DATABASE + "-wal")
-    assert wal_damage(wal) == []
+    wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
+    assert find_wal_damage(wal) == []
     data = bytearray(wal.read_bytes())
     (page,) = struct.unpack(">I", data[8:12])
     middle = 32 + (len(data) - 32) // (page + 24) // 2 * (page + 24)
@@ -803,7 +803,7 @@ def test_creation_on_full_disk_succeeds_at_next_start(
         patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at(query, "SQLITE_FULL")))
         with pytest.raises(DataDirInvalid, match=r"can't open .*: free some disk space, then start again"):
             Journal(tmp_path, "shop", "process", NOW_MS)
-    assert (tmp_path / DATABASE).exists()
+    assert (tmp_path / DATABASE_FILE).exists()
     with opened(tmp_path) as kept:
         assert kept.journal.damage == []
 
@@ -826,10 +826,10 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
             with pytest.raises(DataDirInvalid, match=r"No space left .* is unchanged"):
                 Journal(left, "shop", "process", NOW_MS + 10)
         assert {file.name: file.read_bytes() for file in left.iterdir()} == before
-    (left / DATABASE).rename(left / f"{DATABASE}.away")  # as if killed in `close_unchanged`
+    (left / DATABASE_FILE).rename(left / f"{DATABASE_FILE}.away")  # as if killed in `close_unchanged`
     with opened(left, now_ms=NOW_MS + 20) as kept:
         assert any("later transactions follow" in text for text in kept.journal.damage)
-        assert kept.journal.found.segments
+        assert kept.journal.contents.segments
         aside = left / f"damaged-{NOW_MS + 20}"
         assert {file.name: file.read_bytes() for file in aside.iterdir()} == before
 
@@ -840,7 +840,7 @@ def test_opening_on_full_disk_uses_the_reserve(
 ) -> None:
     left, reserve = tmp_path / "left", tmp_path / "left" / "reserve"
     killed(tmp_path, left)
-    assert Reserve(left).keep()
+    assert DiskReserve(left).allocate()
     if is_damaged:
         break_middle(left)
     full = failing_at("INSERT", "SQLITE_FULL", reserve.exists)
@@ -848,7 +848,7 @@ def test_opening_on_full_disk_uses_the_reserve(
     with opened(left, now_ms=NOW_MS + 10) as kept:
         assert bool(kept.journal.damage) is is_damaged
         assert len(set(kept.journal.damage)) == len(kept.journal.damage)
-        assert kept.journal.found.segments
+        assert kept.journal.contents.segments
 
 
 def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
@@ -882,7 +882,9 @@ def test_directory_entries_of_new_journal_are_synced(tmp_path: Path, monkeypatch
     assert (tmp_path.stat().st_ino, ["a"]) in synced
     assert (folder.parent.stat().st_ino, ["b"]) in synced
     with opened(folder):
-        assert any(place == folder.stat().st_ino and {DATABASE, f"{DATABASE}-wal"} <= {*it} for place, it in synced)
+        assert any(
+            place == folder.stat().st_ino and {DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= {*it} for place, it in synced
+        )
 
 
 @pytest.mark.parametrize("values_max", [999, 32_766])
@@ -906,7 +908,7 @@ def test_large_inserts_respect_the_sqlite_variable_limit(
 def test_open_journal_has_no_memory_mapped_file(tmp_path: Path) -> None:
     """Writing to a mapped file on a full disk kills the process."""
     with opened(tmp_path):
-        assert {file.name for file in tmp_path.iterdir()} == {DATABASE, f"{DATABASE}-wal", "reserve"}
+        assert {file.name for file in tmp_path.iterdir()} == {DATABASE_FILE, f"{DATABASE_FILE}-wal", "reserve"}
 
 
 def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
@@ -915,7 +917,7 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
     The writer thread lifts the limit, because using a connection from two threads causes errors that no disk would.
     """
     is_larger = threading.Event()
-    wait_for_room = Journal._wait_for_room
+    wait_for_room = Journal._wait_for_space
 
     def wait(journal: Journal) -> bool:
         goes_on = wait_for_room(journal)
@@ -923,7 +925,7 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
             journal._db.execute("PRAGMA max_page_count = 100000")
         return goes_on
 
-    monkeypatch.setattr(Journal, "_wait_for_room", wait)
+    monkeypatch.setattr(Journal, "_wait_for_space", wait)
     journal._db.execute("PRAGMA max_page_count = 30")
     return is_larger
 
@@ -952,14 +954,14 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
     """SQLite reports both as a failed write."""
     is_bad = threading.Event()
     failing = failing_at("INSERT", "SQLITE_IOERR_WRITE", is_bad.is_set)
-    write = Reserve._write
+    write = DiskReserve._write
 
-    def bad(reserve: Reserve, file: Path, size: int) -> None:
+    def bad(reserve: DiskReserve, file: Path, size: int) -> None:
         if is_bad.is_set():
             raise OSError(error, os.strerror(error))
         write(reserve, file, size)
 
-    monkeypatch.setattr(Reserve, "_write", bad)
+    monkeypatch.setattr(DiskReserve, "_write", bad)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
     home = Home()
     with opened(tmp_path) as kept:
@@ -979,14 +981,14 @@ def test_idle_journal_notices_free_space(tmp_path: Path, monkeypatch: pytest.Mon
     home = Home()
     looks = threading.Semaphore(0)
     there_is_room = threading.Event()
-    keep_reserve = Reserve.keep
+    keep_reserve = DiskReserve.allocate
 
-    def keep(reserve: Reserve) -> bool:
+    def keep(reserve: DiskReserve) -> bool:
         looks.release()
         return there_is_room.is_set() and keep_reserve(reserve)
 
     with opened(tmp_path) as kept:
-        monkeypatch.setattr(Reserve, "keep", keep)
+        monkeypatch.setattr(DiskReserve, "allocate", keep)
         is_larger = on_a_small_disk(kept.journal, monkeypatch)
         persist = home.decide(put(1, 20_000))
         assert persist is not None
@@ -1027,7 +1029,7 @@ def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: 
         assert kept.is_faulty.wait(PATIENCE_S)
     assert kept.faults == [DiskFault.FAILED]
     with opened(tmp_path) as kept:
-        assert kept.journal.found.segments == []
+        assert kept.journal.contents.segments == []
 
 
 def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1035,7 +1037,7 @@ def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypa
     is_bad = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_IOERR_FSYNC", is_bad.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
-    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_PAGES", 1)
+    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
     home = Home()
     with opened(tmp_path) as kept:
         is_bad.set()
@@ -1051,7 +1053,7 @@ def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pyt
     is_full = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_FULL", is_full.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
-    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_PAGES", 1)
+    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
     monkeypatch.setattr("zhero.runtime.journal.journal.LOOK_S", 0.01)
     home = Home()
     with opened(tmp_path) as kept:
@@ -1069,7 +1071,7 @@ def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pyt
 
 
 def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_PAGES", 50)
+    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 50)
     home = Home()
     with opened(tmp_path) as kept:
         for number in range(1, 201):
@@ -1077,7 +1079,7 @@ def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             assert persist is not None
             kept.append(persist)
             kept.wait(number)
-        pages = (tmp_path / f"{DATABASE}-wal").stat().st_size // PAGE_BYTES
+        pages = (tmp_path / f"{DATABASE_FILE}-wal").stat().st_size // PAGE_BYTES
         assert 25 < pages < 100  # more than 200 were written
 
 
@@ -1134,5 +1136,5 @@ def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest
         kept.append(persist)
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.segments[0].entries == []
+        assert kept.journal.contents.segments[0].entries == []
         assert rebuilt(kept.journal).limiter_states == {("send_email()", b""): NOW_MS + 9_000}

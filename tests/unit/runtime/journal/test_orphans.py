@@ -9,9 +9,15 @@ from pathlib import Path
 import pytest
 
 from zhero.core.schema.effects import Persist
-from zhero.runtime.journal.data_dir import AWAY, DATABASE, DataDir, unheld
+from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, DataDir, unlocked_slots
 from zhero.runtime.journal.journal import Journal
-from zhero.runtime.journal.leftovers import GONE, LOOK_MAX_BYTES, Leftover, leftover, remove
+from zhero.runtime.journal.leftovers import (
+    DELETED_DATABASE_FILE,
+    INSPECT_MAX_BYTES,
+    JournalSummary,
+    inspect_journal,
+    remove_journal,
+)
 
 from ...journals import A, B, slice_of, writes_of
 
@@ -22,7 +28,7 @@ def written(folder: Path, writes: list[Persist]) -> Journal:
     """Write the operations to a new journal, and return it still open."""
     folder.mkdir(exist_ok=True, parents=True)
     journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
-    journal.begin(lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, why: None, lambda: None)
+    journal.start(lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, why: None, lambda: None)
     for persist in writes:
         journal.append(persist)
     assert is_written.wait(PATIENCE_S)
@@ -36,17 +42,17 @@ def files(folder: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("own", "copied", "found", "is_needed"),
     [
-        (3, 2, Leftover(3, frozenset([B.node])), (True, True)),
-        (0, 2, Leftover(0, frozenset([B.node])), (True, False)),
-        (0, 0, Leftover(0), (False, False)),
+        (3, 2, JournalSummary(3, frozenset([B.node])), (True, True)),
+        (0, 2, JournalSummary(0, frozenset([B.node])), (True, False)),
+        (0, 0, JournalSummary(0), (False, False)),
     ],
 )
 def test_summary_counts_own_jobs_and_replicas(
-    tmp_path: Path, own: int, copied: int, found: Leftover, is_needed: tuple[bool, bool]
+    tmp_path: Path, own: int, copied: int, found: JournalSummary, is_needed: tuple[bool, bool]
 ) -> None:
     writes = writes_of(A, slice_of(A, 1, own), slice_of(B, 10, copied))
     written(tmp_path, writes).close()
-    assert leftover(tmp_path) == found
+    assert inspect_journal(tmp_path) == found
     assert (found.is_needed([]), found.is_needed([B.node])) == is_needed
 
 
@@ -57,11 +63,11 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     shutil.copytree(tmp_path / "held", killed)
     journal.close()
     before = files(killed)
-    assert before[f"{DATABASE}-wal"]
-    assert leftover(killed) == Leftover(3, frozenset([B.node]))
+    assert before[f"{DATABASE_FILE}-wal"]
+    assert inspect_journal(killed) == JournalSummary(3, frozenset([B.node]))
     assert files(killed) == before
-    (killed / DATABASE).rename(killed / AWAY)  # as if an inspection had been killed too
-    assert leftover(killed).jobs == 3
+    (killed / DATABASE_FILE).rename(killed / RENAMED_DATABASE_FILE)  # as if an inspection had been killed too
+    assert inspect_journal(killed).jobs == 3
     assert files(killed) == before
 
 
@@ -70,13 +76,13 @@ def test_removed_journal_leaves_a_usable_slot(tmp_path: Path) -> None:
     held = DataDir(root / "0")
     written(held.folder, writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2))).close()
     held.close()
-    assert list(unheld(root)) == [root / "0"]
-    remove(root / "0")
+    assert list(unlocked_slots(root)) == [root / "0"]
+    remove_journal(root / "0")
     assert {it.name for it in (root / "0").iterdir()} == {"lock", "place", "reserve"}
-    assert list(unheld(root)) == []
+    assert list(unlocked_slots(root)) == []
     held = DataDir(root / "0")
     again = Journal(held.folder, "shop", "process", 1)
-    assert (again.found.segments, again.damage) == ([], [])
+    assert (again.contents.segments, again.damage) == ([], [])
     again.close()
     held.close()
 
@@ -86,20 +92,20 @@ def test_interrupted_removal_leaves_no_journal(tmp_path: Path) -> None:
     killed = tmp_path / "killed"
     shutil.copytree(tmp_path / "held", killed)
     journal.close()
-    (killed / DATABASE).rename(killed / GONE)
+    (killed / DATABASE_FILE).rename(killed / DELETED_DATABASE_FILE)
     again = Journal(killed, "shop", "process", 1)
-    assert (again.found.segments, again.damage) == ([], [])
+    assert (again.contents.segments, again.damage) == ([], [])
     again.close()
-    assert not (killed / GONE).exists()
+    assert not (killed / DELETED_DATABASE_FILE).exists()
 
 
 def test_unreadable_journal_is_assumed_to_have_jobs(tmp_path: Path) -> None:
-    (tmp_path / DATABASE).write_bytes(b"no database" * 100)
+    (tmp_path / DATABASE_FILE).write_bytes(b"no database" * 100)
     before = files(tmp_path)
-    assert leftover(tmp_path) == Leftover(None)
-    assert leftover(tmp_path).is_needed([])
-    with (tmp_path / DATABASE).open("ab") as file:
-        file.truncate(LOOK_MAX_BYTES + 1)
-    assert leftover(tmp_path) == Leftover(None)
-    (tmp_path / DATABASE).write_bytes(before[DATABASE])
+    assert inspect_journal(tmp_path) == JournalSummary(None)
+    assert inspect_journal(tmp_path).is_needed([])
+    with (tmp_path / DATABASE_FILE).open("ab") as file:
+        file.truncate(INSPECT_MAX_BYTES + 1)
+    assert inspect_journal(tmp_path) == JournalSummary(None)
+    (tmp_path / DATABASE_FILE).write_bytes(before[DATABASE_FILE])
     assert files(tmp_path) == before
