@@ -69,7 +69,7 @@ from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.mailbox import Mailbox, ThreadCall
-from .runtime.network.connection import Connection
+from .runtime.network.connection import ClientConnection
 from .settings import resolve as settings
 from .tasks.job import refuse_on_a_loop
 from .tasks.middleware import Around, around_enqueues, of_hub
@@ -106,7 +106,7 @@ PORT_PROBE_DELAY_S = 0.1
 class _InFlightCall:
     future: asyncio.Future[Answer]
     call: Call
-    connection: Connection
+    connection: ClientConnection
     timer: asyncio.TimerHandle  # fires when the call is due to be resent
     listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
 
@@ -239,9 +239,9 @@ class Client(Hub):
         self._deferred_count = 0  # calls deferred to the next loop iteration
         self._enqueues_in_flight = 0
         self._unanswered_hellos = 0  # sent since the last frame was received
-        self._connection: Connection | None = None
-        self._suspect_connection: Connection | None = None  # its node is stopping or silent: prefer another
-        self._dead_connection: Connection | None = None  # its node has exited: send nothing
+        self._connection: ClientConnection | None = None
+        self._suspect_connection: ClientConnection | None = None  # its node is stopping or silent: prefer another
+        self._dead_connection: ClientConnection | None = None  # its node has exited: send nothing
         # nodes that refused a call because they are stopping
         self._leaving_nodes: deque[Incarnation | None] = deque(maxlen=_LEAVING_MAX_COUNT)
         self._last_reply_at_s = 0.0  # when any node last replied
@@ -340,7 +340,7 @@ class Client(Hub):
             await asyncio.wait(pending, timeout=_CLOSE_POLL_S)
             await asyncio.sleep(0)
 
-    async def _switch_node(self, old: Connection, pause_s: float = 0.0) -> bool:
+    async def _switch_node(self, old: ClientConnection, pause_s: float = 0.0) -> bool:
         """Search once for a node to replace the one at `old`, and return whether the client has switched.
 
         Concurrent callers share one search, so they resume in their original order.
@@ -354,14 +354,14 @@ class Client(Hub):
                 search.result()
         return self._require_connection() is not old
 
-    async def _switch_node_until(self, old: Connection, until_s: float) -> bool:
+    async def _switch_node_until(self, old: ClientConnection, until_s: float) -> bool:
         """Search for another node until the deadline, and return whether the client has switched."""
         while self._loop.time() < until_s:
             if await self._switch_node(old, _SEARCH_PAUSE_S):
                 return True
         return False
 
-    async def _reconnect(self, old: Connection, pause_s: float) -> None:
+    async def _reconnect(self, old: ClientConnection, pause_s: float) -> None:
         """Connect to another node, if one replies, and move the long calls there."""
         await asyncio.sleep(pause_s)
         # A stopping node is better than none, because it still has results.
@@ -377,14 +377,14 @@ class Client(Hub):
                 self._send(self._connection, [ClientRequest(ref, in_flight.call)])
         self._close_if_unused(old)
 
-    def _close_if_unused(self, connection: Connection) -> None:
+    def _close_if_unused(self, connection: ClientConnection) -> None:
         """Close a connection to a previous node once no call is waiting on it."""
         if connection is not self._connection and all(
             call_in_flight.connection is not connection for call_in_flight in self._in_flight.values()
         ):
             connection.close(0)
 
-    async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[Connection, Welcome]:
+    async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
         """Connect to the first candidate that replies and is not excluded. Raise `NotReached` if there is none."""
         candidates = await self._list_candidates()
         until = self._loop.time() + self._timeout_s
@@ -438,7 +438,7 @@ class Client(Hub):
             ]
         return found
 
-    async def _handshake(self, candidate: _Candidate, timeout_s: float) -> tuple[Connection, Welcome]:
+    async def _handshake(self, candidate: _Candidate, timeout_s: float) -> tuple[ClientConnection, Welcome]:
         endpoint = candidate.endpoint
         welcomed: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
         is_leaving = False
@@ -460,7 +460,7 @@ class Client(Hub):
         # Only this user can write to the directory, so an entry that specifies no encryption can be trusted.
         keyring = PLAIN if candidate.cluster.shares_user_key and not candidate.key else candidate.keyring
         tag = wire.cluster_tag(candidate.cluster.name)
-        connection = Connection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
+        connection = ClientConnection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
         try:
             connection.open(handle_frame, reject)
             connection.send([Hello()])
@@ -482,13 +482,13 @@ class Client(Hub):
             self._suspect_connection = connection  # use a stopping node only if no other node replies
         return connection, welcome
 
-    def _on_disconnect(self, connection: Connection, welcome: Welcome) -> None:
+    def _on_disconnect(self, connection: ClientConnection, welcome: Welcome) -> None:
         """Handle a disconnect by probing the node, which may or may not have exited."""
         task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
         self._probes.add(task)
         task.add_done_callback(self._probes.discard)
 
-    async def _probe_node(self, connection: Connection, name: str) -> None:
+    async def _probe_node(self, connection: ClientConnection, name: str) -> None:
         """If the node's port is closed, fail the calls that wait for it, and send later calls to another node."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
@@ -508,7 +508,7 @@ class Client(Hub):
                 self._unanswered_hellos += 1
                 self._send(self._require_connection(), [Hello()])
 
-    def _fail_calls(self, error: Exception, connection: Connection | None = None) -> None:
+    def _fail_calls(self, error: Exception, connection: ClientConnection | None = None) -> None:
         """Fail the calls in flight on `connection`, or all calls if it is None."""
         for in_flight in self._in_flight.values():
             if connection in (None, in_flight.connection):
@@ -630,7 +630,7 @@ class Client(Hub):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
 
-    async def _ask(self, connection: Connection, call: Call) -> Answer:
+    async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
@@ -685,12 +685,12 @@ class Client(Hub):
             future.add_done_callback(self._enqueued_soon.discard)
         return future
 
-    def _require_connection(self) -> Connection:
+    def _require_connection(self) -> ClientConnection:
         if self._connection is None:
             raise _not_open_error()
         return self._connection
 
-    def _send(self, connection: Connection, messages: list[Message]) -> None:
+    def _send(self, connection: ClientConnection, messages: list[Message]) -> None:
         try:
             connection.send(messages)
         except wire.WireInvalid as error:

@@ -40,7 +40,7 @@ from .runtime.execution.handlers import RUNNING, Handler, redact_current
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle
-from .runtime.network.network import Site
+from .runtime.network.network import NetworkConfig
 from .settings import resolve as settings
 from .settings.process_kind import until_reloader
 from .tasks.decorator import task
@@ -371,7 +371,7 @@ class Node(Hub):
         if data_directory is not None:
             stack.callback(data_directory.close)
         setup = DriverSetup(
-            network_config=Site(config.name, cluster, config.bind, config.advertise, __version__),
+            network_config=NetworkConfig(config.name, cluster, config.bind, config.advertise, __version__),
             workers=config.workers,
             limits=config.limits,
             profile=PROFILES[config.profile],

@@ -22,7 +22,7 @@ import pytest
 import zhero
 from zhero.cluster.directory import Directory
 from zhero.runtime.journal.journal import Journal
-from zhero.runtime.network.heart import Heart
+from zhero.runtime.network.heart import HeartbeatThread
 
 PATIENCE_S = 20
 
@@ -304,7 +304,7 @@ def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("broken", [(Heart, "start"), (Directory, "announce")])
+@pytest.mark.parametrize("broken", [(HeartbeatThread, "start"), (Directory, "announce")])
 def test_failed_start_cleans_up_and_can_be_retried(
     broken: tuple[type, str], monkeypatch: pytest.MonkeyPatch, own_runtime_dir: Path, tmp_path: Path
 ) -> None:
@@ -411,7 +411,7 @@ def test_node_stops_when_its_heartbeat_thread_fails(
         raise MemoryError
 
     with started(add) as node:
-        monkeypatch.setattr(Heart, "_look", fail)
+        monkeypatch.setattr(HeartbeatThread, "_warn_if_blocked", fail)
         asyncio.run(asyncio.wait_for(node.wait_stopped(), PATIENCE_S))
     assert "heartbeat thread failed" in caplog.text
 

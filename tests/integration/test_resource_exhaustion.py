@@ -20,7 +20,7 @@ import zhero
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
-from zhero.runtime.network.gate import STRANGERS_MAX_COUNT
+from zhero.runtime.network.gate import UNAUTHENTICATED_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
 CLUSTER = "strangers-test"
@@ -144,7 +144,7 @@ def test_connection_flood_uses_few_descriptors_and_spares_members(which: int) ->
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             await runs(two)
             host, port = (await places(one))[which]
-            allowed = min(STRANGERS_MAX_COUNT, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
+            allowed = min(UNAUTHENTICATED_MAX_COUNT, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
             before, most, grown = resident_bytes(), 0, 0
             command = [sys.executable, "-c", KNOCK, host, str(port), str(KNOCKS_COUNT)]
             with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as knocking:

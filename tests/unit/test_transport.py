@@ -26,8 +26,8 @@ from zhero.core.schema.requests import ClientRequest, Hello, StopTask
 from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import BindFailed
 from zhero.runtime.network import heartbeats as beats
-from zhero.runtime.network.connection import Connection
-from zhero.runtime.network.peers import KNOCKS_MAX_COUNT
+from zhero.runtime.network.connection import ClientConnection
+from zhero.runtime.network.peers import TEMPORARY_CONNECTIONS_MAX_COUNT
 from zhero.runtime.network.sockets import MESSAGE_MAX_BYTES, new_context
 from zhero.runtime.network.transport import Transport
 
@@ -63,12 +63,12 @@ class Place:
             cluster,
             lambda frame, more: self.heard.append(frame),
             rng=Random(number),
-            lost=self.lost.append,
-            rejected=lambda endpoint, why: self.rejections.append((endpoint, why)),
+            on_lost=self.lost.append,
+            on_rejected=lambda endpoint, why: self.rejections.append((endpoint, why)),
             keyring=keyring,
         )
         self.inbox = self.transport.open(ANY_PORT, self.life)
-        self.publisher = self.transport.publisher(ANY_PORT)
+        self.publisher = self.transport.create_publisher(ANY_PORT)
         self.transport.listen()
 
     @property
@@ -171,7 +171,7 @@ def test_send_to_endpoint_reaches_unknown_node() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         for ref in range(3):
-            one.transport.knock(two.inbox, one.frame(None, Ping(ref)))
+            one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(ref)))
         await until(lambda: len(two.heard) == 3)
         assert two.messages() == [Ping(0), Ping(1), Ping(2)]
 
@@ -182,14 +182,14 @@ def test_send_to_endpoint_reaches_unknown_node() -> None:
 def test_temporary_connection_is_reused_for_new_member() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
-        one.transport.knock(two.inbox, one.frame(None, Ping(0)))
+        one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(0)))
         await until(lambda: two.heard)
         assert two.connections() == 1
         one.transport.connect(replace(two.member, heartbeat_endpoint=""))
         one.transport.send(two.life, one.frame(two.life, Ping(1)))
         await until(lambda: len(two.heard) == 2)
         assert two.connections() == 1
-        one.transport.knock(two.inbox, one.frame(None, Ping(2)))
+        one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(2)))
         await until(lambda: len(two.heard) == 3)
         assert two.connections() == 2
 
@@ -200,10 +200,10 @@ def test_number_of_temporary_connections_is_limited() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         before = len(os.listdir("/proc/self/fd"))
-        for port in range(20_000, 20_000 + KNOCKS_MAX_COUNT + 100):
-            one.transport.knock(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
+        for port in range(20_000, 20_000 + TEMPORARY_CONNECTIONS_MAX_COUNT + 100):
+            one.transport.send_to_endpoint(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
         # Each has one descriptor, and a second one while it tries to connect.
-        await until(lambda: len(os.listdir("/proc/self/fd")) - before <= 2 * KNOCKS_MAX_COUNT)
+        await until(lambda: len(os.listdir("/proc/self/fd")) - before <= 2 * TEMPORARY_CONNECTIONS_MAX_COUNT)
 
     run(main)
 
@@ -251,7 +251,7 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
         )
         call = ClientRequest(1, StopTask("x" * (100_000 + room)))
         context = new_context()
-        connection = Connection(context, one.inbox, life(7), TAG, keyring, keyring.mark)
+        connection = ClientConnection(context, one.inbox, life(7), TAG, keyring, keyring.mark)
         try:
             connection.open(lambda frame: None, lambda why: None)
             connection.send([call])
@@ -333,7 +333,7 @@ def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
         one, writers = keep(Place(1)), list[asyncio.StreamWriter]()
         async with await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0) as server:
             endpoint = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            one.transport.knock(endpoint, one.frame(None, Hello()))
+            one.transport.send_to_endpoint(endpoint, one.frame(None, Hello()))
             await until(lambda: writers)
             writers[0].close()
             await until(lambda: len(writers) == 2)
@@ -367,7 +367,7 @@ def test_rejection_by_another_cluster_is_reported_once() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, other = keep(Place(1)), keep(Place(2, "another"))
         for ref in range(3):
-            one.transport.knock(other.inbox, one.frame(None, Ping(ref)))
+            one.transport.send_to_endpoint(other.inbox, one.frame(None, Ping(ref)))
         await until(lambda: other.dropped.get("WireCluster") == 3 and one.dropped.get("answer to a member") == 3)
         assert other.heard == one.heard == []
         ((endpoint, why),) = one.rejections
@@ -381,7 +381,7 @@ def test_rejection_reason_is_escaped_and_truncated() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.ROUTER))
         port = raw.socket.bind_to_random_port("tcp://127.0.0.1")
-        one.transport.knock(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
+        one.transport.send_to_endpoint(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
         await until(lambda: raw.socket.poll(0))
         connection, _ = raw.socket.recv_multipart()
         why = "\x1b[2J\nnode x joined " + "x" * 1_000_000
@@ -397,7 +397,7 @@ def test_rejection_reason_is_escaped_and_truncated() -> None:
 def test_invalid_endpoints_are_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
-        one.transport.knock("tcp://127.0.0.1", one.frame(None, Ping(1)))
+        one.transport.send_to_endpoint("tcp://127.0.0.1", one.frame(None, Ping(1)))
         one.transport.connect(MemberInfo(life(2), "odd", "nonsense", 1, "0", "tcp://"))
         for _ in range(2):
             one.transport.send(life(2), one.frame(life(2), Ping(1)))
@@ -481,7 +481,7 @@ def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None
 
 def test_batched_heartbeats_are_delivered_before_connection_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        monkeypatch.setattr(beats, "REST_S", 1000.0)
+        monkeypatch.setattr(beats, "BATCH_INTERVAL_S", 1000.0)
         one = keep(Place(1))
         monkeypatch.undo()
         witness, two = keep(Place(3)), keep(Place(2))
@@ -523,7 +523,7 @@ def test_only_latest_queued_heartbeat_per_member_is_delivered() -> None:
 
 def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        monkeypatch.setattr(beats, "REST_S", 0.01)
+        monkeypatch.setattr(beats, "BATCH_INTERVAL_S", 0.01)
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
         await hear_beats(one, two)
@@ -591,7 +591,7 @@ def test_port_in_use_raises_and_leaks_no_descriptors() -> None:
         with pytest.raises(BindFailed, match="can't listen at"):
             other.open(one.inbox, life(2))
         with pytest.raises(BindFailed, match="can't publish heartbeats"):
-            one.transport.publisher(one.inbox)
+            one.transport.create_publisher(one.inbox)
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
     run(main)
@@ -603,7 +603,7 @@ def test_closed_transport_ignores_all_calls() -> None:
         one.transport.connect(two.member)
         one.close()
         one.transport.send(two.life, one.frame(two.life, Ping(1)))
-        one.transport.knock(two.inbox, one.frame(None, Ping(1)))
+        one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(1)))
         one.transport.connect(two.member)
         one.transport.disconnect(two.life)
         assert one.dropped == {}
@@ -631,7 +631,7 @@ def test_repeated_open_and_close_leaks_no_descriptors() -> None:
             one = Place(1)
             one.transport.connect(two.member)
             two.transport.connect(one.member)
-            one.transport.knock(two.inbox, one.frame(None, Ping(number)))
+            one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(number)))
             one.close()
             two.transport.disconnect(one.life)
             if number == 4:

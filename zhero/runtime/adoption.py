@@ -37,7 +37,7 @@ from .blocking import in_thread
 from .driver import Driver, DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, last_holders, unlocked_slots
 from .lookups import RECOVERY_WAIT_S, REPEAT_S
-from .network.network import Site
+from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
 """Delay of the first scan, so that nodes that start at the same time can lock their own slots first."""
@@ -60,7 +60,7 @@ RECOVERY_NODES_MAX_COUNT = 8
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
-def can_run_recovery_nodes(config: Site, endpoint: str, *, majority: bool) -> bool:
+def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
     """Return whether a second node in this process could be an ordinary member. This node listens at `endpoint`.
 
     A recovery node listens on a random port, which all members must be able to reach. It would also count towards a

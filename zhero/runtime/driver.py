@@ -65,8 +65,8 @@ from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
-from .network.heart import Heart, Pulse
-from .network.network import Network, Site
+from .network.heart import HeartbeatConfig, HeartbeatThread
+from .network.network import Network, NetworkConfig
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
@@ -107,7 +107,7 @@ class DriverSetup:
         clock: The clock to use, or None for one that starts at the current wall time.
     """
 
-    network_config: Site
+    network_config: NetworkConfig
     workers: int
     limits: Limits
     profile: Profile
@@ -213,7 +213,7 @@ class Driver:
             self._rng,
             profile=setup.profile,
             set_seeds=seeds,
-            has_older_local_node=self._network.has_elder,
+            has_older_local_node=self._network.has_older_local_node,
             journal=self._journal is not None,
             calendar=cron.next_occurrence_ms,
             matches=matches,
@@ -227,11 +227,11 @@ class Driver:
         self._executor.open()
         stack.callback(self._callers.fail_pending)
         stack.push_async_callback(self._executor.close)
-        heartbeat_config = Pulse(
+        heartbeat_config = HeartbeatConfig(
             self._network.publisher, self._update_heartbeat, setup.stuck_after_ms, self._network.gate, setup.on_failure
         )
-        self._heartbeat_thread = Heart(
-            self._loop, self._log, self._executor.describe_current_job, pulse=heartbeat_config
+        self._heartbeat_thread = HeartbeatThread(
+            self._loop, self._log, self._executor.describe_current_job, config=heartbeat_config
         )
         stack.callback(self._heartbeat_thread.stop)
         self._heartbeat_thread.start()
@@ -339,7 +339,7 @@ class Driver:
 
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""
-        self._network.gate.let_go()
+        self._network.gate.close_in_child()
 
     def _not_running_error(self) -> NotRunning:
         return NotRunning(f"node {self._setup.network_config.name} is not running")
@@ -523,7 +523,9 @@ class Driver:
                 if isinstance(heartbeat, Heartbeat)
             ],
         )
-        self._heartbeat_thread.show(snapshot, self._engine.heartbeat_ms, news=state != self._published_state)
+        self._heartbeat_thread.set_snapshot(
+            snapshot, self._engine.heartbeat_ms, is_urgent=state != self._published_state
+        )
         self._published_state = state
 
     # --- network events -----------------------------------------------------------------------------------------------
@@ -554,24 +556,26 @@ class Driver:
         self._heartbeat_timer = None
         self._step(check_deadline=True)
 
-    def peer_lost(self, life: Incarnation) -> None:
+    def peer_lost(self, incarnation: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
         if self._running:
-            self._apply_and_wake(self._engine.handle_connection_lost(life, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_connection_lost(incarnation, self.clock.now_ms()))
 
-    def probed(self, life: Incarnation, found: ProbeResult) -> None:
+    def probed(self, incarnation: Incarnation, result: ProbeResult) -> None:
         """Handle the result of a connection probe of a peer's endpoint."""
         if self._running:
-            self._apply_and_wake(self._engine.handle_probe_result(life, found, self.clock.now_ms()))
+            self._apply_and_wake(self._engine.handle_probe_result(incarnation, result, self.clock.now_ms()))
 
     def seeds(self, endpoints: list[str]) -> None:
         """Pass the current seed endpoints to the engine."""
         if self._running:
             self._apply_and_wake(self._engine.set_seeds(endpoints, self.clock.now_ms()))
 
-    def rejected(self, endpoint: str, why: str) -> None:
+    def rejected(self, endpoint: str, reason: str) -> None:
         """Log that the node at `endpoint` has rejected this node."""
-        self._event_logger.warn(f"! rejected by peer endpoint={endpoint} cluster={self._network.cluster.name}: {why}")
+        self._event_logger.warn(
+            f"! rejected by peer endpoint={endpoint} cluster={self._network.cluster.name}: {reason}"
+        )
 
     def known(self) -> set[tuple[NodeId, int]]:
         """Return the node id and boot time of each member that is alive or suspected."""
@@ -619,7 +623,7 @@ class Driver:
                     accepted.append(message)  # in a deploy, the client can be newer than this node
                     continue
                 response = ClientResponse(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
-                self._network.carry_out(Send(frame.sender, Frame(self.incarnation, frame.sender, [response])))
+                self._network.execute(Send(frame.sender, Frame(self.incarnation, frame.sender, [response])))
         return replace(frame, messages=accepted)
 
     def _apply_effects(self, effects: list[Effect]) -> bool:
@@ -629,7 +633,7 @@ class Driver:
         for effect in effects:
             match effect:
                 case Send():
-                    self._network.carry_out(self._without_held_answers(effect) if self.lookups.pending else effect)
+                    self._network.execute(self._without_held_answers(effect) if self.lookups.pending else effect)
                 case Reply():
                     if self.lookups.pending and self.lookups.holds(effect.ref, effect.answer):
                         continue
@@ -648,7 +652,7 @@ class Driver:
                     if not stop(effect.job):
                         self._apply_effects(self._engine.handle_cannot_stop(effect.job, self.clock.now_ms()))
                 case _:
-                    self._network.carry_out(effect)
+                    self._network.execute(effect)
         self._is_idle = was_idle and self._step_handle is None
         return starts_job
 

@@ -6,7 +6,7 @@ import pytest
 
 from zhero.cluster.cluster import Cluster
 from zhero.runtime.adoption import can_run_recovery_nodes
-from zhero.runtime.network.network import Site
+from zhero.runtime.network.network import NetworkConfig
 
 
 @pytest.mark.parametrize(
@@ -24,6 +24,6 @@ from zhero.runtime.network.network import Site
 def test_recovery_nodes_need_a_reachable_random_port(
     bind: str, advertise: str | None, endpoint: str, may: bool
 ) -> None:
-    site = Site("web-1", Cluster("shop"), bind, advertise, "1")
+    site = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")
     assert can_run_recovery_nodes(site, endpoint, majority=False) is may
     assert not can_run_recovery_nodes(site, endpoint, majority=True)

@@ -20,18 +20,18 @@ from ...codec import frames as wire
 from ...core.schema.messages import Frame, Message
 from ...core.schema.values import Incarnation
 from ...errors import NotReached
-from .sockets import MESSAGE_MAX_BYTES, Complaints, Context
+from .sockets import MESSAGE_MAX_BYTES, HandshakeMonitor, ZmqContext
 from .watched import Socket, WatchedSocket
 
 _HANDSHAKE_MS = 5_000
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
-_GATHERED_MAX = 100
+_BATCH_MAX_COUNT = 100
 """Maximum number of messages that `send_soon` puts into one frame."""
 
 
-class Connection:
+class ClientConnection:
     """A DEALER socket that is connected to one node and read on the running event loop.
 
     Args:
@@ -50,16 +50,22 @@ class Connection:
     """
 
     def __init__(
-        self, context: Context, endpoint: str, me: Incarnation, tag: bytes, keyring: Keyring = PLAIN, key: str = ""
+        self,
+        context: ZmqContext,
+        endpoint: str,
+        local: Incarnation,
+        tag: bytes,
+        keyring: Keyring = PLAIN,
+        key: str = "",
     ) -> None:
         self.peer: Incarnation | None = None
         self.endpoint = endpoint
-        self._me = me
+        self._local = local
         self._tag = tag
         self._loop = asyncio.get_running_loop()
-        self._gathered: list[Message] = []  # sent in the next loop iteration
-        self._closed = False
-        self._lost: Callable[[], None] | None = None
+        self._batch: list[Message] = []  # sent in the next loop iteration
+        self._is_closed = False
+        self._on_lost: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
         socket = context.socket(zmq.DEALER)
         for option, value in (
@@ -76,20 +82,22 @@ class Connection:
             socket.setsockopt(option, value)
         keyring.configure_client(socket, key)
         self._socket = WatchedSocket(socket, self._read)
-        self._complaints = Complaints(context, self._socket, lambda why: self._refuse(why), self._on_lost)
+        self._monitor = HandshakeMonitor(
+            context, self._socket, lambda reason: self._on_rejected(reason), self._handle_disconnect
+        )
         try:
             with self._socket.access() as socket:
                 socket.connect(endpoint)
         except zmq.ZMQError as error:
-            self._complaints.close()
+            self._monitor.close()
             self._socket.close(0)
             raise NotReached(f"{endpoint}: {error.strerror or error}") from error
 
     def open(
         self,
-        hear: Callable[[Frame], None],
-        refuse: Callable[[str], None],
-        lost: Callable[[], None] | None = None,
+        on_frame: Callable[[Frame], None],
+        on_rejected: Callable[[str], None],
+        on_lost: Callable[[], None] | None = None,
     ) -> None:
         """Start reading from the socket.
 
@@ -98,14 +106,14 @@ class Connection:
             on_rejected: Called with the reason if the node has another cluster name, version or secret.
             on_lost: Called when an established connection is lost. libzmq keeps trying to reconnect.
         """
-        self._hear, self._refuse, self._lost = hear, refuse, lost
+        self._on_frame, self._on_rejected, self._on_lost = on_frame, on_rejected, on_lost
         self._socket.start()
 
     def close(self, linger_ms: int) -> None:
         """Close the connection, and give queued frames up to `linger_ms` to be sent."""
-        self._send_gathered()
-        self._closed = True
-        self._complaints.close()
+        self._send_batch()
+        self._is_closed = True
+        self._monitor.close()
         self._socket.close(linger_ms)
 
     def send(self, messages: list[Message]) -> None:
@@ -114,29 +122,29 @@ class Connection:
         Raises:
             WireInvalid: The messages are too large for a frame.
         """
-        if self._gathered:
-            self._send_gathered()
-        data = wire.encode(Frame(self._me, self.peer, messages), self._tag)
+        if self._batch:
+            self._send_batch()
+        data = wire.encode(Frame(self._local, self.peer, messages), self._tag)
         with contextlib.suppress(zmq.Again):
             self._socket.send(data)
 
     def send_soon(self, message: Message) -> None:
         """Send a small message in one frame with the others of this loop iteration, keeping the order of all sends."""
-        if not self._gathered:
-            self._loop.call_soon(self._send_gathered)
-        self._gathered.append(message)
-        if len(self._gathered) == _GATHERED_MAX:
-            self._send_gathered()
+        if not self._batch:
+            self._loop.call_soon(self._send_batch)
+        self._batch.append(message)
+        if len(self._batch) == _BATCH_MAX_COUNT:
+            self._send_batch()
 
-    def _send_gathered(self) -> None:
-        gathered, self._gathered = self._gathered, []
-        if gathered:
+    def _send_batch(self) -> None:
+        batch, self._batch = self._batch, []
+        if batch:
             with contextlib.suppress(wire.WireInvalid):  # the batch is lost, and each message is retried separately
-                self.send(gathered)
+                self.send(batch)
 
-    def _on_lost(self) -> None:
-        if self._lost is not None and not self._closed:
-            self._lost()
+    def _handle_disconnect(self) -> None:
+        if self._on_lost is not None and not self._is_closed:
+            self._on_lost()
 
     def _read(self, socket: Socket) -> None:
         data = socket.recv(zmq.NOBLOCK)
@@ -145,8 +153,8 @@ class Connection:
         except wire.WireInvalid:
             return
         except wire.WireError as error:
-            self._refuse(str(error))
+            self._on_rejected(str(error))
             return
-        vouched = self._keyring.is_authorized(frame.sender.node, self._key)
-        if vouched and frame.to in (None, self._me) and self.peer in (None, frame.sender):
-            self._hear(frame)
+        is_authentic = self._keyring.is_authorized(frame.sender.node, self._key)
+        if is_authentic and frame.to in (None, self._local) and self.peer in (None, frame.sender):
+            self._on_frame(frame)

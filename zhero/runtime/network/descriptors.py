@@ -11,20 +11,20 @@ import sys
 
 from ...errors import ConfigError
 
-NEEDED_COUNT = 128
+REQUIRED_FREE_COUNT = 128
 """Number of descriptors that must be free at startup: enough for a node with a dozen members."""
-WANTED_COUNT = 4_096
+TARGET_LIMIT_COUNT = 4_096
 """The value to which the soft limit is raised, if the hard limit allows it."""
 
 
-def limit() -> int:
+def descriptor_limit() -> int:
     """Return the soft limit on open descriptors, or `TARGET_LIMIT_COUNT` if the system has none."""
     if sys.platform == "win32":
-        return WANTED_COUNT
+        return TARGET_LIMIT_COUNT
     import resource
 
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return WANTED_COUNT if soft == resource.RLIM_INFINITY else soft
+    return TARGET_LIMIT_COUNT if soft == resource.RLIM_INFINITY else soft
 
 
 def ensure_descriptors() -> None:
@@ -40,20 +40,20 @@ def ensure_descriptors() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
-    limit = soft
-    if soft < WANTED_COUNT:
-        wanted = WANTED_COUNT if hard == resource.RLIM_INFINITY else min(hard, WANTED_COUNT)
+    effective_limit = soft
+    if soft < TARGET_LIMIT_COUNT:
+        target = TARGET_LIMIT_COUNT if hard == resource.RLIM_INFINITY else min(hard, TARGET_LIMIT_COUNT)
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
-            limit = max(soft, wanted)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, target), hard))
+            effective_limit = max(soft, target)
         except (OSError, ValueError):
             pass
     try:
         used = len(os.listdir("/dev/fd"))
     except OSError:
         used = 0
-    if limit - used < NEEDED_COUNT:
+    if effective_limit - used < REQUIRED_FREE_COUNT:
         raise ConfigError(
-            f"too few file descriptors: the limit is {limit}, {used} are in use, and a node needs {NEEDED_COUNT} more. "
-            f"Raise the limit with `ulimit -n {WANTED_COUNT}`, or with LimitNOFILE= in a systemd service"
+            f"too few file descriptors: the limit is {effective_limit}, {used} are in use, and a node needs {REQUIRED_FREE_COUNT} more. "
+            f"Raise the limit with `ulimit -n {TARGET_LIMIT_COUNT}`, or with LimitNOFILE= in a systemd service"
         )

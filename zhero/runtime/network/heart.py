@@ -29,16 +29,16 @@ from ...core.limits import BLOCKED_WARN_MS, STUCK_AFTER_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
 from .gate import Gate
-from .heartbeats import Publisher
+from .heartbeats import HeartbeatPublisher
 
-MARK_S = 0.25
-LOOK_S = 0.5
-NEWS_MS = 50
+MARK_INTERVAL_S = 0.25
+CHECK_INTERVAL_S = 0.5
+MIN_INTERVAL_MS = 50
 """Minimum time between two heartbeats, even if an update is urgent."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pulse:
+class HeartbeatConfig:
     """The resources and callbacks that the heartbeat thread needs for publishing.
 
     Attributes:
@@ -49,14 +49,14 @@ class Pulse:
             notebook). The node must then stop: without heartbeats, the others declare it dead and run its jobs again.
     """
 
-    publisher: Publisher
+    publisher: HeartbeatPublisher
     on_mark: Callable[[], None]
     stuck_after_ms: int = STUCK_AFTER_MS
     gate: Gate | None = None
     on_failure: Callable[[], None] | None = None
 
 
-class Heart:
+class HeartbeatThread:
     """Watches one event loop from a separate thread, and publishes heartbeats for it.
 
     Args:
@@ -69,33 +69,33 @@ class Heart:
         self,
         loop: asyncio.AbstractEventLoop,
         logger: logging.Logger,
-        who: Callable[[], str | None],
+        describe_running: Callable[[], str | None],
         *,
         warn_ms: int = BLOCKED_WARN_MS,
-        pulse: Pulse | None = None,
+        config: HeartbeatConfig | None = None,
     ) -> None:
         self._loop = loop
         self._log = logger
-        self._who = who
+        self._describe_running = describe_running
         self._warn_s = warn_ms / 1000
-        self._pulse = pulse
+        self._config = config
         self._snapshot: Frame | None = None
-        self._beat_s = LOOK_S
-        self._number = 0
-        self._stuck_of = -1.0  # the mark for which heartbeats were last suspended
+        self._interval_s = CHECK_INTERVAL_S
+        self._sequence = 0
+        self._stuck_mark = -1.0  # the mark for which heartbeats were last suspended
         self._marked_at = 0.0
-        self._chained_at = 0.0
-        self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_S))  # lateness of the timer over about 15 s
+        self._timer_set_at = 0.0
+        self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_INTERVAL_S))  # lateness of the timer over about 15 s
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = threading.Event()
-        self._bell = threading.Event()  # set for an urgent snapshot and on stop
+        self._wakeup = threading.Event()  # set for an urgent snapshot and on stop
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the thread. Call this on the event loop."""
-        self._marked_at = self._chained_at = time.monotonic()
-        self._timer = self._loop.call_later(MARK_S, self._chain)
-        self._thread = threading.Thread(target=self._live, name="zhero-heart", daemon=True)
+        self._marked_at = self._timer_set_at = time.monotonic()
+        self._timer = self._loop.call_later(MARK_INTERVAL_S, self._handle_timer)
+        self._thread = threading.Thread(target=self._run, name="zhero-heart", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -103,22 +103,22 @@ class Heart:
         if self._timer is not None:
             self._timer.cancel()
         self._stopped.set()
-        self._ring()
+        self._wake()
         if self._thread is not None:
             self._thread.join()
             self._thread = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
-    def show(self, snapshot: Frame, beat_ms: int, *, news: bool) -> None:
+    def set_snapshot(self, snapshot: Frame, interval_ms: int, *, is_urgent: bool) -> None:
         """Set the heartbeat to publish every `interval_ms`, and publish it at once if it is urgent."""
         self._snapshot = snapshot
-        self._beat_s = beat_ms / 1000
-        if news:
-            self._ring()
+        self._interval_s = interval_ms / 1000
+        if is_urgent:
+            self._wake()
 
-    def _ring(self) -> None:
-        self._bell.set()
-        if self._pulse is not None and self._pulse.gate is not None:
-            self._pulse.gate.ring()
+    def _wake(self) -> None:
+        self._wakeup.set()
+        if self._config is not None and self._config.gate is not None:
+            self._config.gate.wake()
 
     def mark(self) -> None:
         """Record that the event loop is running, and log a warning if it was blocked."""
@@ -128,83 +128,85 @@ class Heart:
         if blocked_s > self._warn_s:
             self._log.warning("event loop resumed blocked_s=%.1f", blocked_s)
 
-    def _chain(self) -> None:
+    def _handle_timer(self) -> None:
         self.mark()
-        self.lags_ms.append(max(0, round(1000 * (self._marked_at - self._chained_at - MARK_S))))
-        self._chained_at = self._marked_at
-        self._timer = self._loop.call_later(MARK_S, self._chain)
-        if self._pulse is not None:
-            self._pulse.on_mark()
+        self.lags_ms.append(max(0, round(1000 * (self._marked_at - self._timer_set_at - MARK_INTERVAL_S))))
+        self._timer_set_at = self._marked_at
+        self._timer = self._loop.call_later(MARK_INTERVAL_S, self._handle_timer)
+        if self._config is not None:
+            self._config.on_mark()
 
     # --- in the thread --------------------------------------------------------------------------------------------
 
-    def _live(self) -> None:
+    def _run(self) -> None:
         try:
-            self._beat_on()
+            self._run_until_stopped()
         except BaseException:
             self._log.exception("! bug: heartbeat thread failed")
         finally:
-            if self._pulse is not None:
-                self._pulse.publisher.close()
-                if self._pulse.gate is not None:
-                    self._pulse.gate.close()
-        if not self._stopped.is_set() and self._pulse is not None and self._pulse.on_failure is not None:
-            self._pulse.on_failure()
+            if self._config is not None:
+                self._config.publisher.close()
+                if self._config.gate is not None:
+                    self._config.gate.close()
+        if not self._stopped.is_set() and self._config is not None and self._config.on_failure is not None:
+            self._config.on_failure()
 
-    def _beat_on(self) -> None:
+    def _run_until_stopped(self) -> None:
         now = time.monotonic()
-        look_at, beat_at, beaten_at, warned_of = now + LOOK_S, now, 0.0, -1.0
+        check_at, publish_at, published_at, warned_mark = now + CHECK_INTERVAL_S, now, 0.0, -1.0
         while not (self._stopped.is_set() or self._loop.is_closed()):
             now = time.monotonic()
-            news = self._bell.is_set()
-            if now >= beat_at or (news and now - beaten_at >= NEWS_MS / 1000):
-                self._bell.clear()
-                self._beat(now)
-                beaten_at, beat_at, news = now, now + self._beat_s, False
-            if now >= look_at:
-                warned_of = self._look(now, warned_of)
-                look_at = now + LOOK_S
-            if news:  # too soon after the last heartbeat; the wake-up event is already set, so wait on the other one
-                self._wait(NEWS_MS / 1000 - (now - beaten_at), self._stopped)
+            is_urgent = self._wakeup.is_set()
+            if now >= publish_at or (is_urgent and now - published_at >= MIN_INTERVAL_MS / 1000):
+                self._wakeup.clear()
+                self._publish(now)
+                published_at, publish_at, is_urgent = now, now + self._interval_s, False
+            if now >= check_at:
+                warned_mark = self._warn_if_blocked(now, warned_mark)
+                check_at = now + CHECK_INTERVAL_S
+            if (
+                is_urgent
+            ):  # too soon after the last heartbeat; the wake-up event is already set, so wait on the other one
+                self._wait(MIN_INTERVAL_MS / 1000 - (now - published_at), self._stopped)
             elif not self._stopped.is_set():
-                self._wait(min(look_at, beat_at) - time.monotonic(), self._bell)
+                self._wait(min(check_at, publish_at) - time.monotonic(), self._wakeup)
 
     def _wait(self, seconds: float, event: threading.Event) -> None:
-        gate = self._pulse.gate if self._pulse is not None else None
+        gate = self._config.gate if self._config is not None else None
         if gate is None:
             event.wait(seconds)
         else:
-            gate.wait(seconds, rung=event is self._bell or self._stopped.is_set())
+            gate.wait(seconds, interruptible=event is self._wakeup or self._stopped.is_set())
 
-    def _beat(self, now: float) -> None:
-        snapshot, pulse, mark = self._snapshot, self._pulse, self._marked_at
-        if pulse is None or snapshot is None:
+    def _publish(self, now: float) -> None:
+        snapshot, config, mark = self._snapshot, self._config, self._marked_at
+        if config is None or snapshot is None:
             return
         age_ms = max(0, round((now - mark) * 1000))
-        if age_ms > pulse.stuck_after_ms:
-            if mark != self._stuck_of:
-                self._stuck_of = mark
+        if age_ms > config.stuck_after_ms:
+            if mark != self._stuck_mark:
+                self._stuck_mark = mark
                 self._log.error(
                     "! heartbeats stopped blocked_s=%d: the event loop is stuck, and peers will declare this node dead",
                     age_ms // 1000,
                 )
             return
-        self._number += 1
+        self._sequence += 1
         messages: list[Message] = [
-            replace(it, number=self._number, age_ms=age_ms) if isinstance(it, Heartbeat) else it
-            for it in snapshot.messages
+            replace(message, number=self._sequence, age_ms=age_ms) if isinstance(message, Heartbeat) else message
+            for message in snapshot.messages
         ]
         try:
-            pulse.publisher.publish(Frame(snapshot.sender, None, messages))
+            config.publisher.publish(Frame(snapshot.sender, None, messages))
         except Exception:  # one bad snapshot must not end the thread
             self._log.exception("! heartbeat could not be published")
 
-    def _look(self, now: float, warned_of: float) -> float:
+    def _warn_if_blocked(self, now: float, warned_mark: float) -> float:
         """Log one warning for each time that the loop is blocked. Return the mark of the latest warning."""
         mark = self._marked_at
         blocked_s = now - mark
-        if blocked_s <= self._warn_s or mark == warned_of:
-            return warned_of
-        who = self._who() or "code outside any job"
-        self._log.warning("event loop blocked blocked_s=%.1f by=%s", blocked_s, who)
+        if blocked_s <= self._warn_s or mark == warned_mark:
+            return warned_mark
+        culprit = self._describe_running() or "code outside any job"
+        self._log.warning("event loop blocked blocked_s=%.1f by=%s", blocked_s, culprit)
         return mark

@@ -27,25 +27,35 @@ from ...core.schema.messages import Frame
 from ...core.schema.values import Incarnation
 from .gate import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
-from .sockets import ANOTHERS_NAME, Context, Drops, Messages, bind, connect, monitor, new_socket, read_parts
+from .sockets import (
+    WRONG_IDENTITY,
+    DropCounter,
+    MessageReader,
+    ZmqContext,
+    bind,
+    connect,
+    monitor,
+    new_socket,
+    read_parts,
+)
 from .watched import Socket, WatchedSocket
 
-HINT_S = 0.25
+LOSS_REPORT_INTERVAL_S = 0.25
 """Minimum time between two reports of a lost connection to one endpoint. An earlier one is delayed, not dropped."""
-REST_S = 0.1
+BATCH_INTERVAL_S = 0.1
 """Heartbeats that arrive within this time after a read are read together.
 
 Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
 """
-READ_TOGETHER_COUNT = 1_000
-SENDER_BYTES = 47
+BATCH_MAX_COUNT = 1_000
+SENDER_PREFIX_BYTES = 47
 """Length of the prefix of a heartbeat frame that identifies its sender and contains nothing else that varies."""
-_BEHIND_MAX = 8
-_QUEUED_BEATS_MAX = 10_000
+_SUBSCRIBER_BACKLOG_MAX_COUNT = 8
+_QUEUED_HEARTBEATS_MAX_COUNT = 10_000
 _MONITOR = "inproc://zhero-beats"
 
 
-class Publisher:
+class HeartbeatPublisher:
     """The PUB socket for heartbeats. One thread creates it, and a single other thread then uses and closes it.
 
     Args:
@@ -62,15 +72,21 @@ class Publisher:
     """
 
     def __init__(
-        self, context: Context, tag: bytes, endpoint: str, keyring: Keyring = PLAIN, gate: Gate | None = None
+        self, context: ZmqContext, tag: bytes, endpoint: str, keyring: Keyring = PLAIN, gate: Gate | None = None
     ) -> None:
         self._tag = tag
-        self._socket = new_socket(context, zmq.PUB, send_max=_BEHIND_MAX, receive_max=_BEHIND_MAX, linger_ms=0)
+        self._socket = new_socket(
+            context,
+            zmq.PUB,
+            send_max=_SUBSCRIBER_BACKLOG_MAX_COUNT,
+            receive_max=_SUBSCRIBER_BACKLOG_MAX_COUNT,
+            linger_ms=0,
+        )
         keyring.configure_server(self._socket)
-        what = "can't publish heartbeats (they need a second port: if the node's port is set, the next one) at"
+        error_prefix = "can't publish heartbeats (they need a second port: if the node's port is set, the next one) at"
         try:
             with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
-                self.endpoint = bind(self._socket, endpoint, what)
+                self.endpoint = bind(self._socket, endpoint, error_prefix)
         except BaseException:
             self._socket.close(0)
             raise
@@ -86,7 +102,7 @@ class Publisher:
         self._socket.close(0)
 
 
-class Listener:
+class HeartbeatSubscriber:
     """The SUB socket that receives the heartbeats of other members, on the running event loop.
 
     Args:
@@ -99,80 +115,80 @@ class Listener:
 
     def __init__(
         self,
-        context: Context,
+        context: ZmqContext,
         tag: bytes,
         keyring: Keyring,
         rng: Random,
-        drop: Drops,
-        receive: Callable[[Frame, bool], None],
-        lost: Callable[[Incarnation], None],
-        mark: str = "",
+        drop: DropCounter,
+        on_frame: Callable[[Frame, bool], None],
+        on_lost: Callable[[Incarnation], None],
+        key_id: str = "",
     ) -> None:
-        self._mark = mark
+        self._key_id = key_id
         self._tag = tag
         self._keyring = keyring
         self._rng = rng
         self._drop = drop
-        self._receive = receive
-        self._lost = lost
+        self._on_frame = on_frame
+        self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
         self._endpoint_of: dict[Incarnation, str] = {}
         # Several incarnations share an endpoint after a restart on the same port.
-        self._lives_at: dict[str, list[Incarnation]] = {}
-        self._hinted_at: dict[str, float] = {}
-        self._hints: dict[str, asyncio.TimerHandle] = {}
-        self._messages = Messages(1)
-        socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_BEATS_MAX, linger_ms=0)
+        self._incarnations_at: dict[str, list[Incarnation]] = {}
+        self._loss_reported_at: dict[str, float] = {}
+        self._loss_timers: dict[str, asyncio.TimerHandle] = {}
+        self._reader = MessageReader(1)
+        socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_HEARTBEATS_MAX_COUNT, linger_ms=0)
         socket.setsockopt(zmq.SUBSCRIBE, b"")
-        self._beats = WatchedSocket(socket, self._read, batch_s=REST_S)
-        self._monitor = monitor(context, self._beats, _MONITOR + mark, zmq.EVENT_DISCONNECTED, self._read_event)
-        self._beats.start()
+        self._socket = WatchedSocket(socket, self._read, batch_s=BATCH_INTERVAL_S)
+        self._monitor = monitor(context, self._socket, _MONITOR + key_id, zmq.EVENT_DISCONNECTED, self._read_event)
+        self._socket.start()
 
-    def connect(self, life: Incarnation, endpoint: str, key: str = "") -> None:
+    def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
         """Subscribe to a member's heartbeats, or follow it to a new endpoint. `key` is its `MemberInfo.secret_id`."""
-        if self._endpoint_of.get(life) == endpoint:
+        if self._endpoint_of.get(incarnation) == endpoint:
             return
-        self.disconnect(life)
-        with self._beats.access() as socket:
-            if endpoint in self._lives_at:
+        self.disconnect(incarnation)
+        with self._socket.access() as socket:
+            if endpoint in self._incarnations_at:
                 # A new process may listen there, and the next automatic reconnect may be seconds away.
                 socket.disconnect(endpoint)
             self._keyring.configure_client(socket, key)
             if not connect(socket, endpoint, self._rng):
                 self._drop("bad endpoint")
                 return
-        self._endpoint_of[life] = endpoint
-        self._lives_at.setdefault(endpoint, []).append(life)
+        self._endpoint_of[incarnation] = endpoint
+        self._incarnations_at.setdefault(endpoint, []).append(incarnation)
 
-    def disconnect(self, life: Incarnation) -> None:
+    def disconnect(self, incarnation: Incarnation) -> None:
         """Unsubscribe from a member. The connection stays open if another incarnation has the same endpoint."""
-        endpoint = self._endpoint_of.pop(life, None)
+        endpoint = self._endpoint_of.pop(incarnation, None)
         if endpoint is None:
             return
-        lives = self._lives_at[endpoint]
-        lives.remove(life)
-        if not lives:
-            del self._lives_at[endpoint]
-            self._hinted_at.pop(endpoint, None)
-            hint = self._hints.pop(endpoint, None)
-            if hint is not None:
-                hint.cancel()
-            with self._beats.access() as socket:
+        incarnations = self._incarnations_at[endpoint]
+        incarnations.remove(incarnation)
+        if not incarnations:
+            del self._incarnations_at[endpoint]
+            self._loss_reported_at.pop(endpoint, None)
+            timer = self._loss_timers.pop(endpoint, None)
+            if timer is not None:
+                timer.cancel()
+            with self._socket.access() as socket:
                 socket.disconnect(endpoint)
 
     def catch_up(self) -> None:
         """Read all heartbeats that have arrived, without waiting for the next batch."""
-        self._beats.drain()
+        self._socket.drain()
 
     def close(self) -> None:
-        for hint in self._hints.values():
-            hint.cancel()
-        with self._beats.access() as socket:
+        for timer in self._loss_timers.values():
+            timer.cancel()
+        with self._socket.access() as socket:
             socket.disable_monitor()
         self._monitor.close()
-        self._beats.close()
+        self._socket.close()
         self._endpoint_of.clear()
-        self._lives_at.clear()
+        self._incarnations_at.clear()
 
     def _read(self, socket: Socket) -> None:
         """Read the waiting heartbeats, and deliver only the latest one from each member.
@@ -180,47 +196,51 @@ class Listener:
         After a pause, the TCP buffers hold many old heartbeats. Acting on them would make the node ask about changes
         that are long resolved.
         """
-        last: dict[bytes, bytes] = {}
+        latest_by_sender: dict[bytes, bytes] = {}
         try:
-            for _ in range(READ_TOGETHER_COUNT):
-                parts = self._messages.read(socket)
+            for _ in range(BATCH_MAX_COUNT):
+                parts = self._reader.read(socket)
                 if len(parts) == 1:
-                    last[parts[0][:SENDER_BYTES]] = parts[0]
+                    latest_by_sender[parts[0][:SENDER_PREFIX_BYTES]] = parts[0]
                 elif parts:
                     self._drop("extra parts")
         except zmq.Again:
-            if not last:
+            if not latest_by_sender:
                 raise
-        for number, data in enumerate(last.values(), 1):
-            self._take(data, number < len(last))
+        for number, data in enumerate(latest_by_sender.values(), 1):
+            self._deliver(data, number < len(latest_by_sender))
 
-    def _take(self, data: bytes, more: bool) -> None:
+    def _deliver(self, data: bytes, more: bool) -> None:
         try:
             frame = wire.decode(data, self._tag)
         except wire.WireError as error:
             self._drop(type(error).__name__)
             return
-        if not self._keyring.is_authorized(frame.sender.node, self._mark):
-            self._drop(ANOTHERS_NAME)
-        elif frame.to is None and not frame.reliable and all(isinstance(it, Heartbeat) for it in frame.messages):
-            self._receive(frame, more)
+        if not self._keyring.is_authorized(frame.sender.node, self._key_id):
+            self._drop(WRONG_IDENTITY)
+        elif (
+            frame.to is None
+            and not frame.reliable
+            and all(isinstance(message, Heartbeat) for message in frame.messages)
+        ):
+            self._on_frame(frame, more)
         else:
             self._drop("no beat")
 
     def _read_event(self, socket: Socket) -> None:
         """Handle a disconnect, which is the only event that the monitor reports."""
         endpoint = read_parts(socket, 2)[-1].decode(errors="replace")
-        if endpoint not in self._lives_at or endpoint in self._hints:
+        if endpoint not in self._incarnations_at or endpoint in self._loss_timers:
             return
-        wait_s = self._hinted_at.get(endpoint, 0.0) + HINT_S - self._loop.time()
+        wait_s = self._loss_reported_at.get(endpoint, 0.0) + LOSS_REPORT_INTERVAL_S - self._loop.time()
         if wait_s <= 0:
-            self._hint(endpoint)
+            self._report_loss(endpoint)
         else:
-            self._hints[endpoint] = self._loop.call_later(wait_s, partial(self._hint, endpoint))
+            self._loss_timers[endpoint] = self._loop.call_later(wait_s, partial(self._report_loss, endpoint))
 
-    def _hint(self, endpoint: str) -> None:
-        self._hints.pop(endpoint, None)
-        self._hinted_at[endpoint] = self._loop.time()
-        self._beats.drain()  # heartbeats from before the loss must not count as signs that the member is still alive
-        for life in list(self._lives_at.get(endpoint, ())):
-            self._lost(life)
+    def _report_loss(self, endpoint: str) -> None:
+        self._loss_timers.pop(endpoint, None)
+        self._loss_reported_at[endpoint] = self._loop.time()
+        self._socket.drain()  # heartbeats from before the loss must not count as signs that the member is still alive
+        for incarnation in list(self._incarnations_at.get(endpoint, ())):
+            self._on_lost(incarnation)

@@ -29,21 +29,21 @@ from collections.abc import Generator
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import FRAME_MAX_BYTES, MIB
 
-NOTICED_BYTES = 4 * FRAME_MAX_BYTES
-UNENDED_MAX_BYTES = 32 * MIB
+SUSPICIOUS_BYTES = 4 * FRAME_MAX_BYTES
+UNFINISHED_MAX_BYTES = 32 * MIB
 """Maximum size of one unfinished message. A valid message has at most `FRAME_MAX_BYTES`."""
-UNENDED_ALL_MAX_BYTES = 256 * MIB
+UNFINISHED_TOTAL_MAX_BYTES = 256 * MIB
 """Maximum size of all unfinished messages together."""
 PENDING_MAX_BYTES = 512 * MIB
 """Maximum pending bytes of one connection while the event loop reads nothing."""
 SUBSCRIBER_MAX_BYTES = 16 * 1024
 """Maximum total bytes from a subscriber, whose subscriptions libzmq stores. A normal one sends about 700."""
-_INFO_BYTES, _RECEIVED_AT = 136, 128
+_INFO_BYTES, _RECEIVED_OFFSET = 136, 128
 """Size of `struct tcp_info` up to and including `tcpi_bytes_received`, and the offset of that field."""
 
 
 @dataclass(slots=True)
-class _Connection:
+class _ConnectionUsage:
     """The input counters of one connection.
 
     Attributes:
@@ -53,14 +53,14 @@ class _Connection:
         suspicious_since: The socket's drain count and message count when the pending bytes first became suspicious.
     """
 
-    bytes: int = 0
-    read: int = 0
-    base: int = 0
-    noticed: tuple[int, int] | None = None
+    received_bytes: int = 0
+    message_count: int = 0
+    base_bytes: int = 0
+    suspicious_since: tuple[int, int] | None = None
 
     @property
-    def pending(self) -> int:
-        return self.bytes - self.base
+    def pending_bytes(self) -> int:
+        return self.received_bytes - self.base_bytes
 
 
 class Inflow:
@@ -75,89 +75,91 @@ class Inflow:
         drain_count: How often the event loop has read the socket until it was empty. The reader increments it.
     """
 
-    def __init__(self, bytes_max: int = 0) -> None:
-        self._bytes_max = bytes_max
-        self.emptied = 0
-        self._messages = 0
-        self._read: dict[int, int] = {}
-        self._condemned: set[int] = set()
-        self._connections: dict[int, _Connection] = {}
+    def __init__(self, max_bytes: int = 0) -> None:
+        self._max_bytes = max_bytes
+        self.drain_count = 0
+        self._message_count = 0
+        self._message_counts: dict[int, int] = {}
+        self._marked: set[int] = set()
+        self._connections: dict[int, _ConnectionUsage] = {}
 
     # --- called on the event loop -------------------------------------------------------------------------------------
 
-    def read(self, descriptor: int) -> None:
+    def record_message(self, descriptor: int) -> None:
         """Record that a complete message was read from a connection."""
-        self._messages += 1
-        self._read[descriptor] = self._read.get(descriptor, 0) + 1
+        self._message_count += 1
+        self._message_counts[descriptor] = self._message_counts.get(descriptor, 0) + 1
 
-    def condemn(self, descriptor: int) -> None:
+    def mark_for_disconnect(self, descriptor: int) -> None:
         """Mark a connection to be shut down by the next call of `enforce_limits`."""
-        self._condemned.add(descriptor)
+        self._marked.add(descriptor)
 
     # --- called in the heartbeat thread -------------------------------------------------------------------------------
 
     @property
-    def is_odd(self) -> bool:
+    def has_suspicious(self) -> bool:
         """Whether a connection has suspiciously many pending bytes, so that the next check should come soon."""
-        return any(it.noticed is not None for it in self._connections.values())
+        return any(usage.suspicious_since is not None for usage in self._connections.values())
 
-    def opened(self, descriptor: int) -> None:
+    def add_connection(self, descriptor: int) -> None:
         """Start tracking a newly accepted connection."""
         if sys.platform == "linux":
-            self._connections[descriptor] = _Connection(read=self._read.get(descriptor, 0))
+            self._connections[descriptor] = _ConnectionUsage(message_count=self._message_counts.get(descriptor, 0))
 
-    def let_go(self, port: int) -> None:
+    def close_in_child(self, port: int) -> None:
         """Close the inherited connections in a forked child process."""
         for descriptor in self._connections:
             close_inherited(descriptor, port)
         self._connections.clear()
 
-    def look(self, port: int) -> list[str]:
+    def enforce_limits(self, port: int) -> list[str]:
         """Shut down the connections that exceed a limit, and return the addresses of their peers.
 
         Args:
             port: The port on which the socket listens.
         """
-        unended: list[tuple[int, int]] = []
-        condemned, self._condemned = self._condemned, set()
-        for descriptor, known in list(self._connections.items()):
-            received = _received(descriptor, port)
-            if received is None or received < known.bytes:  # closed; a new connection is reported separately
+        unfinished: list[tuple[int, int]] = []
+        marked, self._marked = self._marked, set()
+        for descriptor, usage in list(self._connections.items()):
+            received = _received_bytes(descriptor, port)
+            if received is None or received < usage.received_bytes:  # closed; a new connection is reported separately
                 del self._connections[descriptor]
                 continue
-            known.bytes = received
-            if descriptor in condemned:
-                unended.append((sys.maxsize, descriptor))
-            elif self._bytes_max:
-                if received > self._bytes_max:
-                    unended.append((received, descriptor))
-            elif self._is_unended(descriptor, known):
-                unended.append((known.pending, descriptor))
-        return self._cut(sorted(unended, reverse=True), port)
+            usage.received_bytes = received
+            if descriptor in marked:
+                unfinished.append((sys.maxsize, descriptor))
+            elif self._max_bytes:
+                if received > self._max_bytes:
+                    unfinished.append((received, descriptor))
+            elif self._has_unfinished_message(descriptor, usage):
+                unfinished.append((usage.pending_bytes, descriptor))
+        return self._disconnect_largest(sorted(unfinished, reverse=True), port)
 
-    def _is_unended(self, descriptor: int, known: _Connection) -> bool:
-        read = self._read.get(descriptor, 0)
-        if read != known.read:
-            known.read, known.base, known.noticed = read, known.bytes, None
-        if known.pending <= NOTICED_BYTES:
+    def _has_unfinished_message(self, descriptor: int, usage: _ConnectionUsage) -> bool:
+        message_count = self._message_counts.get(descriptor, 0)
+        if message_count != usage.message_count:
+            usage.message_count, usage.base_bytes, usage.suspicious_since = message_count, usage.received_bytes, None
+        if usage.pending_bytes <= SUSPICIOUS_BYTES:
             return False
-        if known.noticed is None:
-            known.noticed = self.emptied, self._messages
+        if usage.suspicious_since is None:
+            usage.suspicious_since = self.drain_count, self._message_count
             return False
-        emptied, messages = known.noticed
+        drain_count, total_messages = usage.suspicious_since
         # libzmq reads connections round robin, so a complete message would have been read by now.
-        had_its_turn = self.emptied > emptied or self._messages - messages > 2 * len(self._connections)
-        return had_its_turn or known.pending > PENDING_MAX_BYTES
+        had_chance_to_be_read = self.drain_count > drain_count or self._message_count - total_messages > 2 * len(
+            self._connections
+        )
+        return had_chance_to_be_read or usage.pending_bytes > PENDING_MAX_BYTES
 
-    def _cut(self, unended: list[tuple[int, int]], port: int) -> list[str]:
+    def _disconnect_largest(self, unfinished: list[tuple[int, int]], port: int) -> list[str]:
         """Shut down connections, given as (size, descriptor) from largest to smallest, until the limits are met."""
         addresses: list[str] = []
-        left = sum(size for size, _ in unended if size < sys.maxsize)
-        for size, descriptor in unended:
-            if not self._bytes_max and size <= UNENDED_MAX_BYTES and left <= UNENDED_ALL_MAX_BYTES:
+        remaining_bytes = sum(size for size, _ in unfinished if size < sys.maxsize)
+        for size, descriptor in unfinished:
+            if not self._max_bytes and size <= UNFINISHED_MAX_BYTES and remaining_bytes <= UNFINISHED_TOTAL_MAX_BYTES:
                 break
             if size < sys.maxsize:
-                left -= size
+                remaining_bytes -= size
             del self._connections[descriptor]
             address = _shut_down(descriptor, port)
             if address is not None:
@@ -173,51 +175,53 @@ def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
     descriptor is still a socket on this port.
     """
     try:
-        it = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
+        connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
     except OSError:
         yield None
         return
     try:
-        yield it if _port_of(it) == port else None
+        yield connection if _port_of(connection) == port else None
     finally:
-        it.detach()
+        connection.detach()
 
 
 def close_inherited(descriptor: int, port: int) -> None:
     """Close an inherited libzmq socket in a forked child process, if it is still a socket on this port."""
-    with _borrowed(descriptor, port) as it:
-        if it is not None:
-            it.close()
+    with _borrowed(descriptor, port) as connection:
+        if connection is not None:
+            connection.close()
 
 
-def _port_of(it: socket.socket) -> int:
+def _port_of(connection: socket.socket) -> int:
     """Return the socket's local port, or 0 if it has none."""
     try:
-        return int(it.getsockname()[1])
+        return int(connection.getsockname()[1])
     except (OSError, IndexError, ValueError, TypeError):
         return 0
 
 
-def _received(descriptor: int, port: int) -> int | None:
+def _received_bytes(descriptor: int, port: int) -> int | None:
     """Return the total bytes that a connection has received, or None if it is no longer a connection on this port."""
     if sys.platform != "linux":
         return None
-    with _borrowed(descriptor, port) as it:
+    with _borrowed(descriptor, port) as connection:
         try:
-            info = b"" if it is None else it.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
+            info = (
+                b"" if connection is None else connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
+            )
         except OSError:
             return None
-    return int(struct.unpack_from("=Q", info, _RECEIVED_AT)[0]) if len(info) == _INFO_BYTES else None
+    return int(struct.unpack_from("=Q", info, _RECEIVED_OFFSET)[0]) if len(info) == _INFO_BYTES else None
 
 
 def _shut_down(descriptor: int, port: int) -> str | None:
     """Shut down a connection so that libzmq closes it. Return the peer's address, or None if it was already closed."""
-    with _borrowed(descriptor, port) as it:
-        if it is None:
+    with _borrowed(descriptor, port) as connection:
+        if connection is None:
             return None
         try:
-            address = str(it.getpeername()[0])
-            it.shutdown(socket.SHUT_RDWR)
+            address = str(connection.getpeername()[0])
+            connection.shutdown(socket.SHUT_RDWR)
         except OSError:
             return None
     return address

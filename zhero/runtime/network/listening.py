@@ -31,11 +31,11 @@ _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 """Linux's `SO_ATTACH_FILTER` and `SO_DETACH_FILTER`, which the `socket` module does not define."""
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
 """A BPF program with one instruction, "return 0", which drops every packet."""
-_TURNED_AWAY_MAX = 10_000
+_REJECT_BATCH_MAX_COUNT = 10_000
 """Maximum number of connections rejected in one call. The kernel's accept queue is shorter than this."""
 
 
-class Listening:
+class PausableListener:
     """A duplicate of one of libzmq's listening sockets, through which it can be paused.
 
     Args:
@@ -60,8 +60,8 @@ class Listening:
     def pause(self) -> None:
         """Drop all new connection attempts. This works only on Linux."""
         if sys.platform == "linux":
-            kept = array("B", _DROP_ALL)
-            address, _ = kept.buffer_info()
+            instructions = array("B", _DROP_ALL)
+            address, _ = instructions.buffer_info()
             program = struct.pack("HL", 1, address)
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, program)
@@ -76,22 +76,22 @@ class Listening:
             except OSError:  # no filter was attached
                 pass
 
-    def turn_away(self) -> int:
+    def reject_pending(self) -> int:
         """Accept and close all waiting connections, so that libzmq stops retrying them. Return their number."""
         count = 0
         if self._spare is not None:
             os.close(self._spare)
             self._spare = None
-        while count < _TURNED_AWAY_MAX:
+        while count < _REJECT_BATCH_MAX_COUNT:
             try:
-                taken, _ = self._socket.accept()
+                connection, _ = self._socket.accept()
             except BlockingIOError:
                 break
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     break  # libzmq has taken the spare descriptor
                 continue  # the connection is already gone
-            taken.close()
+            connection.close()
             count += 1
         self._keep_spare()
         return count
@@ -111,36 +111,36 @@ class Listening:
                 pass
 
 
-class Reserve:
+class DescriptorReserve:
     """File descriptors that are held open, so that they can be released when a flood has used up all others."""
 
     def __init__(self) -> None:
-        self._kept: list[int] = []
+        self._descriptors: list[int] = []
         self.fill()
 
     def fill(self) -> None:
         """Open descriptors until the reserve is full or none are left."""
         try:
-            while len(self._kept) < RESERVE_COUNT:
-                self._kept.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+            while len(self._descriptors) < RESERVE_COUNT:
+                self._descriptors.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
         except OSError:
             pass
 
     def release(self) -> None:
         """Close the reserved descriptors, so that the process can use them."""
-        while self._kept:
-            os.close(self._kept.pop())
+        while self._descriptors:
+            os.close(self._descriptors.pop())
 
 
-def has_room(count: int = FREE_COUNT) -> bool:
+def has_free_descriptors(count: int = FREE_COUNT) -> bool:
     """Return whether the process can open `count` more descriptors."""
-    taken: list[int] = []
+    opened: list[int] = []
     try:
         for _ in range(count):
-            taken.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+            opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
         return True
     except OSError:
         return False
     finally:
-        for descriptor in taken:
+        for descriptor in opened:
             os.close(descriptor)

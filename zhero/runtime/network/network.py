@@ -31,28 +31,28 @@ from ...errors import BindFailed, RuntimeDirInvalid
 from ..blocking import in_thread
 from .descriptors import ensure_descriptors
 from .gate import Gate
-from .heartbeats import Publisher
-from .shared_port import is_neighbours
+from .heartbeats import HeartbeatPublisher
+from .shared_port import is_held_by_local_node
 from .transport import Transport
 
-NAME_AGAIN_S = 2.0
+RESOLVE_RETRY_S = 2.0
 """Interval between attempts to resolve a member's host name."""
 
-Wanted = Send | SendToEndpoint | Connect | Disconnect | Probe
+NetworkEffect = Send | SendToEndpoint | Connect | Disconnect | Probe
 
 
-class Hears(Protocol):
+class NetworkHandler(Protocol):
     """The receiver of frames and other network events. All methods are called on the event loop."""
 
     def receive(self, frame: Frame, more: bool) -> None: ...
 
-    def peer_lost(self, life: Incarnation) -> None: ...
+    def peer_lost(self, incarnation: Incarnation) -> None: ...
 
-    def probed(self, life: Incarnation, found: ProbeResult) -> None: ...
+    def probed(self, incarnation: Incarnation, result: ProbeResult) -> None: ...
 
     def seeds(self, endpoints: list[str]) -> None: ...
 
-    def rejected(self, endpoint: str, why: str) -> None: ...
+    def rejected(self, endpoint: str, reason: str) -> None: ...
 
     def known(self) -> Collection[tuple[NodeId, int]]:
         """Return the node id and boot time of each live member."""
@@ -60,7 +60,7 @@ class Hears(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class NetworkConfig:
     """The settings that determine a node's name, cluster and addresses."""
 
     name: str
@@ -78,21 +78,28 @@ class Network:
         gate: The authentication gate, which the heartbeat thread also uses.
     """
 
-    publisher: Publisher
+    publisher: HeartbeatPublisher
     gate: Gate
 
-    def __init__(self, site: Site, life: Incarnation, hears: Hears, logger: logging.Logger, rng: Random) -> None:
-        self._site = site
-        self._life = life
-        self._hears = hears
+    def __init__(
+        self,
+        config: NetworkConfig,
+        incarnation: Incarnation,
+        handler: NetworkHandler,
+        logger: logging.Logger,
+        rng: Random,
+    ) -> None:
+        self._config = config
+        self._incarnation = incarnation
+        self._handler = handler
         self._log = logger
         self._rng = rng
-        self.cluster = site.cluster  # `open` replaces this if the running local nodes use another name
-        self._looking: asyncio.Task[None] | None = None
-        self._naming: dict[Incarnation, asyncio.Task[None]] = {}
+        self.cluster = config.cluster  # `open` replaces this if the running local nodes use another name
+        self._discovery_task: asyncio.Task[None] | None = None
+        self._resolving: dict[Incarnation, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._open = False
-        self._door = ""  # the configured endpoint, while another local node holds its port
+        self._is_open = False
+        self._shared_endpoint = ""  # the configured endpoint, while another local node holds its port
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
@@ -112,36 +119,36 @@ class Network:
         """
         self._loop = asyncio.get_running_loop()
         ensure_descriptors()
-        async with self._site.cluster.lock_active_name() as self.cluster:
-            self._say_why()
-            return await self._show_itself(stack)
+        async with self._config.cluster.lock_active_name() as self.cluster:
+            self._log_cluster_choice()
+            return await self._bind_and_register(stack)
 
-    def _say_why(self) -> None:
+    def _log_cluster_choice(self) -> None:
         """Log how the cluster name was chosen, if the user did not set it."""
         chosen = self.cluster
         if chosen.name_warning:
             self._log.warning(
                 "! cluster name was guessed cluster=%s: %s; %s", chosen.name, chosen.name_warning, SET_CLUSTER_HINT
             )
-        elif chosen.name != self._site.cluster.name:
+        elif chosen.name != self._config.cluster.name:
             self._log.info(
                 "· using the cluster name of the running local nodes cluster=%s instead_of=%s",
                 chosen.name,
-                self._site.cluster.name,
+                self._config.cluster.name,
             )
         elif chosen.name_origin:
             self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.name_origin)
 
-    async def _show_itself(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
-        site, life = self._site, self._life
-        self._meeting = self.cluster.local_discovery()
-        keyring = self.cluster.keyring(self._meeting)
+    async def _bind_and_register(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
+        config, incarnation = self._config, self._incarnation
+        self._directory = self.cluster.local_discovery()
+        keyring = self.cluster.keyring(self._directory)
         self._transport = Transport(
             self.cluster.name,
-            self._hears.receive,
+            self._handler.receive,
             rng=self._rng,
-            lost=self._hears.peer_lost,
-            rejected=self._hears.rejected,
+            on_lost=self._handler.peer_lost,
+            on_rejected=self._handler.rejected,
             keyring=keyring,
             logger=self._log,
         )
@@ -149,26 +156,28 @@ class Network:
         stack.push_async_callback(self._close)
         self.gate = self._transport.gate
         stack.callback(self.gate.close)
-        self.publisher = self._transport.publisher(_beats_bind(bound, inbox))
+        self.publisher = self._transport.create_publisher(_heartbeat_endpoint(bound, inbox))
         stack.callback(self.publisher.close)
         pid = os.getpid()
-        self._shown = shown = NodeEntry(
-            life.node, life.boot, site.name, inbox, pid, site.version, life.boot, keyring.mark
+        self._entry = entry = NodeEntry(
+            incarnation.node, incarnation.boot, config.name, inbox, pid, config.version, incarnation.boot, keyring.mark
         )
         stack.callback(self.leave)
-        self._announce(shown)
-        self._seeds = Seeds(self.cluster.join, self._meeting, life.node, life.boot, self._log, self._rng)
+        self._announce(entry)
+        self._seeds = Seeds(
+            self.cluster.join, self._directory, incarnation.node, incarnation.boot, self._log, self._rng
+        )
         # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
         seeds = await self._seeds.refresh(())
-        place = public_endpoints(inbox, self.publisher.endpoint, site.advertise, seeds)
+        address = public_endpoints(inbox, self.publisher.endpoint, config.advertise, seeds)
         host, _ = parse_endpoint(inbox) or ("", 0)
-        if host in ANY_HOST and is_loopback((parse_endpoint(place.endpoint) or ("", 0))[0]):
+        if host in ANY_HOST and is_loopback((parse_endpoint(address.endpoint) or ("", 0))[0]):
             self._log.warning(
                 "! no other host can reach this node: no network interface has an address yet. Start the node after "
                 "the network is up, or set advertise"
             )
-        where = place.endpoint, pid, site.version, place.heartbeat_endpoint, place.advertised, keyring.mark
-        member = MemberInfo(life, site.name, *where)
+        details = address.endpoint, pid, config.version, address.heartbeat_endpoint, address.advertised, keyring.mark
+        member = MemberInfo(incarnation, config.name, *details)
         return member, seeds
 
     async def _bind(self) -> tuple[str, str]:
@@ -180,30 +189,30 @@ class Network:
         Raises:
             BindFailed: Another program holds the port, or `advertise` names a port, so that no other port would work.
         """
-        asked = self._site.bind
+        requested = self._config.bind
         try:
-            return asked, self._transport.open(asked, self._life)
+            return requested, self._transport.open(requested, self._incarnation)
         except BindFailed:
-            _, led_here = parse_endpoint(self._site.advertise or "") or ("", 0)
-            if led_here or not await is_neighbours(asked, self._meeting.entries):
+            _, advertised_port = parse_endpoint(self._config.advertise or "") or ("", 0)
+            if advertised_port or not await is_held_by_local_node(requested, self._directory.entries):
                 raise
-        host, port = parse_endpoint(asked) or ("", 0)
-        self._door = asked
-        free = format_endpoint(host, 0)
-        inbox = self._transport.open(free, self._life)
+        host, port = parse_endpoint(requested) or ("", 0)
+        self._shared_endpoint = requested
+        free_endpoint = format_endpoint(host, 0)
+        inbox = self._transport.open(free_endpoint, self._incarnation)
         self._log.info("· port is held by another local node, using a free one port=%d endpoint=%s", port, inbox)
-        return free, inbox
+        return free_endpoint, inbox
 
-    def _take_door(self) -> None:
+    def _claim_shared_port(self) -> None:
         """Bind the configured port as well, if the local node that held it has released it."""
-        if self._door and self._transport.open_door(self._door):
-            self._shown, self._door = replace(self._shown, door=self._door), ""
-            self._announce(self._shown)
+        if self._shared_endpoint and self._transport.bind_shared_port(self._shared_endpoint):
+            self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
+            self._announce(self._entry)
 
-    def _announce(self, shown: NodeEntry) -> None:
+    def _announce(self, entry: NodeEntry) -> None:
         """Register this node in the runtime directory, so that other nodes on this host find it."""
         try:
-            self._meeting.announce(shown)
+            self._directory.announce(entry)
         except RuntimeDirInvalid as error:
             # A node that has explicit seeds, and needs no key from the directory, can work without registering.
             if not self.cluster.join or self.cluster.shares_user_key:
@@ -211,27 +220,27 @@ class Network:
             self._log.info("· not registered for discovery on this host error=%s", error)
 
     @property
-    def has_elder(self) -> bool:
+    def has_older_local_node(self) -> bool:
         """Whether one of the seeds is a local node that started before this one. Valid after `open`."""
         return self._seeds.has_older_local_node
 
     def listen(self) -> None:
         """Start reading the sockets, and keep looking for seeds in the background."""
         self._transport.listen()
-        self._open = True
-        self._looking = self._spawn(self._look())
+        self._is_open = True
+        self._discovery_task = self._spawn(self._discover_seeds())
 
     def leave(self) -> None:
         """Unregister this node and stop looking for seeds, because it is about to leave."""
-        self._meeting.withdraw()
-        if self._looking is not None:
+        self._directory.withdraw()
+        if self._discovery_task is not None:
             if not self._loop.is_closed():
-                self._looking.cancel()
-            self._looking = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
+                self._discovery_task.cancel()
+            self._discovery_task = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     async def _close(self) -> None:
         """Close the sockets, and give queued frames a moment to be sent. The publisher and gate are already closed."""
-        self._open = False
+        self._is_open = False
         if not self._loop.is_closed():  # otherwise the tasks have ended with the loop
             for task in self._tasks:
                 task.cancel()
@@ -248,102 +257,102 @@ class Network:
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
-    def carry_out(self, effect: Wanted) -> None:
+    def execute(self, effect: NetworkEffect) -> None:
         """Execute one network effect of the engine. Effects are ignored before `listen` and after closing."""
-        if not self._open:
+        if not self._is_open:
             return
         if isinstance(effect, Send):
             self._transport.send(effect.to, effect.frame)
         elif isinstance(effect, Connect):
             self._connect(effect.member)
         elif isinstance(effect, Disconnect):
-            self._stop_naming(effect.incarnation)
+            self._cancel_resolution(effect.incarnation)
             self._transport.disconnect(effect.incarnation)
         elif isinstance(effect, SendToEndpoint):
-            if _is_named(effect.endpoint):
-                self._spawn(self._knock(effect))
+            if _has_hostname(effect.endpoint):
+                self._spawn(self._resolve_and_send(effect))
             else:
-                self._transport.knock(effect.endpoint, effect.frame)
+                self._transport.send_to_endpoint(effect.endpoint, effect.frame)
         else:
             self._spawn(self._probe(effect.member))
 
     def _connect(self, member: MemberInfo) -> None:
-        self._stop_naming(member.incarnation)
-        if _is_named(member.endpoint) or _is_named(member.heartbeat_endpoint):
-            self._naming[member.incarnation] = self._spawn(self._connect_named(member))
+        self._cancel_resolution(member.incarnation)
+        if _has_hostname(member.endpoint) or _has_hostname(member.heartbeat_endpoint):
+            self._resolving[member.incarnation] = self._spawn(self._resolve_and_connect(member))
         else:
             self._transport.connect(member)
 
-    async def _connect_named(self, member: MemberInfo) -> None:
+    async def _resolve_and_connect(self, member: MemberInfo) -> None:
         while True:
             try:
                 endpoint = (await resolve(member.endpoint))[0]
-                beats = (await resolve(member.heartbeat_endpoint))[0] if member.heartbeat_endpoint else ""
+                heartbeat_endpoint = (await resolve(member.heartbeat_endpoint))[0] if member.heartbeat_endpoint else ""
             except (OSError, IndexError):
-                await asyncio.sleep(NAME_AGAIN_S)
+                await asyncio.sleep(RESOLVE_RETRY_S)
             else:
-                del self._naming[member.incarnation]
-                self._transport.connect(replace(member, endpoint=endpoint, heartbeat_endpoint=beats))
+                del self._resolving[member.incarnation]
+                self._transport.connect(replace(member, endpoint=endpoint, heartbeat_endpoint=heartbeat_endpoint))
                 return
 
-    def _stop_naming(self, life: Incarnation) -> None:
-        task = self._naming.pop(life, None)
+    def _cancel_resolution(self, incarnation: Incarnation) -> None:
+        task = self._resolving.pop(incarnation, None)
         if task is not None:
             task.cancel()
 
-    async def _knock(self, knock: SendToEndpoint) -> None:
+    async def _resolve_and_send(self, effect: SendToEndpoint) -> None:
         try:
-            endpoints = await resolve(knock.endpoint)
+            endpoints = await resolve(effect.endpoint)
         except OSError:
             return
         for endpoint in endpoints:
-            self._transport.knock(endpoint, knock.frame)
+            self._transport.send_to_endpoint(endpoint, effect.frame)
 
     async def _probe(self, member: MemberInfo) -> None:
-        self._hears.probed(member.incarnation, await probe_listener(member.endpoint))
+        self._handler.probed(member.incarnation, await probe_listener(member.endpoint))
 
     # --- seeds ----------------------------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
-        waits, told = iter(INITIAL_REFRESH_DELAYS_S), ""
+    async def _discover_seeds(self) -> None:
+        delays, last_error = iter(INITIAL_REFRESH_DELAYS_S), ""
         while True:
-            await asyncio.sleep(next(waits, REFRESH_INTERVAL_S) * self._rng.uniform(0.8, 1.2))
+            await asyncio.sleep(next(delays, REFRESH_INTERVAL_S) * self._rng.uniform(0.8, 1.2))
             try:
-                self._take_door()
-                self._meeting.restore()
-                told = ""
+                self._claim_shared_port()
+                self._directory.restore()
+                last_error = ""
             except (RuntimeDirInvalid, OSError) as error:
-                if str(error) != told:
+                if str(error) != last_error:
                     self._log.warning("! new local nodes cannot discover this node error=%s", error)
-                told = str(error)
-            self._hears.seeds(await self._seeds.refresh(self._hears.known()))
+                last_error = str(error)
+            self._handler.seeds(await self._seeds.refresh(self._handler.known()))
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine, name="zhero-network")
         self._tasks.add(task)
-        task.add_done_callback(self._on_done)
+        task.add_done_callback(self._handle_task_done)
         return task
 
-    def _on_done(self, task: asyncio.Task[None]) -> None:
+    def _handle_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             self._log.error("! bug: %s", task.exception(), exc_info=task.exception())
 
 
-def _is_named(endpoint: str) -> bool:
+def _has_hostname(endpoint: str) -> bool:
     """Return whether the endpoint has a host name instead of an IP address."""
     address = parse_endpoint(endpoint)
     return address is not None and not is_ip(address[0])
 
 
-def _beats_bind(asked: str, inbox: str) -> str:
+def _heartbeat_endpoint(requested: str, inbox: str) -> str:
     """Return the endpoint for heartbeats: the port after the configured one, or a free port if none is configured.
 
     Raises:
         BindFailed: The configured port is the highest possible one.
     """
     host, port = parse_endpoint(inbox) or ("", 0)
-    _, asked_port = parse_endpoint(asked) or ("", 0)
-    if asked_port == PORT_MAX:
-        raise BindFailed(f"can't listen at {asked}: heartbeats need the next port too; choose a lower port")
-    return format_endpoint(host, port + 1 if asked_port else 0)
+    _, requested_port = parse_endpoint(requested) or ("", 0)
+    if requested_port == PORT_MAX:
+        raise BindFailed(f"can't listen at {requested}: heartbeats need the next port too; choose a lower port")
+    return format_endpoint(host, port + 1 if requested_port else 0)

@@ -27,30 +27,30 @@ from ...codec import frames as wire
 from ...core.schema.messages import Frame, Rejected
 from ...core.schema.values import Incarnation
 from ...views.log import told_by_others
-from .sockets import Complaints, Context, Drops, Messages, connect, encoded, new_socket
+from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, encode_frame, new_socket
 from .watched import WatchedSocket
 
-KNOCK_S = 5.0
+TEMPORARY_CONNECTION_S = 5.0
 """Time for which a temporary connection stays open after its last use."""
-REFUSED_COUNT = 2
+REFUSALS_BEFORE_REPORT_COUNT = 2
 """Number of failed handshakes before a rejection is reported. A single one may come from a node that is stopping."""
-KNOCKS_MAX_COUNT = 256
+TEMPORARY_CONNECTIONS_MAX_COUNT = 256
 _QUEUED_FRAMES_MAX = 1_000
-_ANSWERS_MAX = 100
+_UNREAD_REPLIES_MAX_COUNT = 100
 """Maximum number of unread replies per socket. None of them is essential."""
-_TOLD_MAX_COUNT = 256
+_REPORTED_MAX_COUNT = 256
 
-Rejection = Callable[[str, str], None]
+RejectionHandler = Callable[[str, str], None]
 """A callback that receives an endpoint and the reason why the node there rejects this one."""
 
 
 class _Dealer:
     """A send-only connection to one endpoint."""
 
-    def __init__(self, socket: WatchedSocket, endpoint: str, complaints: Complaints | None) -> None:
+    def __init__(self, socket: WatchedSocket, endpoint: str, monitor: HandshakeMonitor | None) -> None:
         self.endpoint = endpoint
-        self.closes: asyncio.TimerHandle | None = None  # set only for a temporary connection
-        self._complaints = complaints
+        self.close_timer: asyncio.TimerHandle | None = None  # set only for a temporary connection
+        self._monitor = monitor
         self._socket = socket
         socket.start()
 
@@ -62,21 +62,21 @@ class _Dealer:
             return False
         return True
 
-    def stay(self) -> None:
+    def make_permanent(self) -> None:
         """Cancel the close timer and stop monitoring handshakes, because the peer is now a member."""
-        if self.closes is not None:
-            self.closes.cancel()
-            self.closes = None
-        if self._complaints is not None:
-            self._complaints.close()
-            self._complaints = None
+        if self.close_timer is not None:
+            self.close_timer.cancel()
+            self.close_timer = None
+        if self._monitor is not None:
+            self._monitor.close()
+            self._monitor = None
 
     def close(self) -> None:
-        self.stay()
+        self.make_permanent()
         self._socket.close()
 
 
-class Peers:
+class PeerConnections:
     """The outgoing connections of one node, on the running event loop.
 
     Args:
@@ -86,61 +86,69 @@ class Peers:
     """
 
     def __init__(
-        self, context: Context, tag: bytes, keyring: Keyring, rng: Random, drop: Drops, rejected: Rejection
+        self,
+        context: ZmqContext,
+        tag: bytes,
+        keyring: Keyring,
+        rng: Random,
+        drop: DropCounter,
+        on_rejected: RejectionHandler,
     ) -> None:
         self._context = context
         self._tag = tag
         self._keyring = keyring
         self._rng = rng
         self._drop = drop
-        self._rejected = rejected
-        self._told: set[str] = set()  # endpoints whose rejection was reported; cleared when full
+        self._on_rejected = on_rejected
+        self._reported: set[str] = set()  # endpoints whose rejection was reported; cleared when full
         self._peers: dict[Incarnation, _Dealer] = {}
-        self._waiting: dict[Incarnation, tuple[str, str]] = {}  # endpoint and key of members without a connection yet
+        self._unconnected: dict[
+            Incarnation, tuple[str, str]
+        ] = {}  # endpoint and key of members without a connection yet
         # Temporary connections by endpoint and key, least recently used first.
-        self._knocks: dict[tuple[str, str], _Dealer] = {}
-        self._refused: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes
+        self._temporary: dict[tuple[str, str], _Dealer] = {}
+        self._refusal_counts: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes
 
-    def __contains__(self, life: Incarnation) -> bool:
-        return life in self._peers or life in self._waiting
+    def __contains__(self, incarnation: Incarnation) -> bool:
+        return incarnation in self._peers or incarnation in self._unconnected
 
-    def connect(self, life: Incarnation, endpoint: str, key: str = "") -> None:
+    def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
         """Register a member, or change its endpoint. The connection is opened when the first frame is sent.
 
         Args:
             key: The member's `MemberInfo.secret_id`.
         """
-        known = self._peers.get(life)
-        if known is not None and known.endpoint == endpoint:
+        existing = self._peers.get(incarnation)
+        if existing is not None and existing.endpoint == endpoint:
             return
-        self.disconnect(life)
-        self._waiting[life] = endpoint, key
+        self.disconnect(incarnation)
+        self._unconnected[incarnation] = endpoint, key
 
-    def _try(self, life: Incarnation) -> _Dealer | None:
+    def _open_connection(self, incarnation: Incarnation) -> _Dealer | None:
         """Open the connection to a member. If no descriptor is left, return None; the next frame tries again."""
-        place = self._waiting[life]
+        address = self._unconnected[incarnation]
         try:
-            dealer = self._take_over(place) or self._dealer(*place)
+            dealer = self._reuse_temporary(address) or self._new_dealer(*address)
         except zmq.ZMQError:
             self._drop("no descriptor left")
             return None
-        del self._waiting[life]
+        del self._unconnected[incarnation]
         if dealer is not None:
-            self._peers[life] = dealer
+            self._peers[incarnation] = dealer
         return dealer
 
-    def _take_over(self, place: tuple[str, str]) -> _Dealer | None:
+    def _reuse_temporary(self, address: tuple[str, str]) -> _Dealer | None:
         """Make the temporary connection to an address permanent and return it, or return None if there is none."""
-        dealer = self._knocks.pop(place, None)
+        dealer = self._temporary.pop(address, None)
         if dealer is not None:
-            dealer.stay()
-            self._refused.pop(place[0], None)
+            dealer.make_permanent()
+            self._refusal_counts.pop(address[0], None)
         return dealer
 
-    def disconnect(self, life: Incarnation) -> None:
+    def disconnect(self, incarnation: Incarnation) -> None:
         """Close the connection to a member, and give queued frames a moment to be sent."""
-        self._waiting.pop(life, None)
-        dealer = self._peers.pop(life, None)
+        self._unconnected.pop(incarnation, None)
+        dealer = self._peers.pop(incarnation, None)
         if dealer is not None:
             dealer.close()
 
@@ -148,59 +156,61 @@ class Peers:
         """Send a frame to a member. Return False if the receiver is not registered."""
         dealer = self._peers.get(to)
         if dealer is None:
-            if to not in self._waiting:
+            if to not in self._unconnected:
                 return False
-            dealer = self._try(to)
+            dealer = self._open_connection(to)
         if dealer is not None:
-            self._put(dealer, frame)
+            self._send_frame(dealer, frame)
         return True
 
-    def knock(self, endpoint: str, frame: Frame) -> None:
+    def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to any node at an endpoint. Each key is tried, because the node's key is not known."""
         for key in self._keyring.marks:
-            place = endpoint, key
+            address = endpoint, key
             try:
-                dealer = self._knocks.pop(place, None) or self._dealer(endpoint, key, knocks=True)
+                dealer = self._temporary.pop(address, None) or self._new_dealer(endpoint, key, is_temporary=True)
             except zmq.ZMQError:
                 self._drop("no descriptor left")
                 return
             if dealer is None:
                 return
-            if dealer.closes is not None:
-                dealer.closes.cancel()
-            self._knocks[place] = dealer
-            dealer.closes = asyncio.get_running_loop().call_later(KNOCK_S, partial(self._end_knock, place))
-            self._put(dealer, frame)
-            if len(self._knocks) > KNOCKS_MAX_COUNT:
-                self._end_knock(next(iter(self._knocks)))
+            if dealer.close_timer is not None:
+                dealer.close_timer.cancel()
+            self._temporary[address] = dealer
+            dealer.close_timer = asyncio.get_running_loop().call_later(
+                TEMPORARY_CONNECTION_S, partial(self._close_temporary, address)
+            )
+            self._send_frame(dealer, frame)
+            if len(self._temporary) > TEMPORARY_CONNECTIONS_MAX_COUNT:
+                self._close_temporary(next(iter(self._temporary)))
 
     def close(self) -> None:
         """Close all connections, and give queued frames a moment to be sent."""
-        for dealer in (*self._peers.values(), *self._knocks.values()):
+        for dealer in (*self._peers.values(), *self._temporary.values()):
             dealer.close()
         self._peers.clear()
-        self._waiting.clear()
-        self._knocks.clear()
+        self._unconnected.clear()
+        self._temporary.clear()
 
-    def _end_knock(self, place: tuple[str, str]) -> None:
-        self._knocks.pop(place).close()
-        self._refused.pop(place[0], None)
+    def _close_temporary(self, address: tuple[str, str]) -> None:
+        self._temporary.pop(address).close()
+        self._refusal_counts.pop(address[0], None)
 
-    def _dealer(self, endpoint: str, key: str, *, knocks: bool = False) -> _Dealer | None:
+    def _new_dealer(self, endpoint: str, key: str, *, is_temporary: bool = False) -> _Dealer | None:
         """Open a new connection, or return None if the endpoint is invalid.
 
         Raises:
             zmq.ZMQError: No file descriptor is left.
         """
-        messages = Messages(1)
+        reader = MessageReader(1)
         socket = WatchedSocket(
-            new_socket(self._context, zmq.DEALER, send_max=_QUEUED_FRAMES_MAX, receive_max=_ANSWERS_MAX),
-            lambda raw: self._hear(endpoint, messages.read(raw)),
+            new_socket(self._context, zmq.DEALER, send_max=_QUEUED_FRAMES_MAX, receive_max=_UNREAD_REPLIES_MAX_COUNT),
+            lambda raw: self._handle_reply(endpoint, reader.read(raw)),
         )
-        complaints: Complaints | None = None
-        if knocks:
+        monitor: HandshakeMonitor | None = None
+        if is_temporary:
             try:
-                complaints = Complaints(self._context, socket, partial(self._on_refused, endpoint, key))
+                monitor = HandshakeMonitor(self._context, socket, partial(self._handle_refusal, endpoint, key))
             except zmq.ZMQError:
                 socket.close(0)
                 raise
@@ -208,42 +218,42 @@ class Peers:
             self._keyring.configure_client(raw, key)
             is_connecting = connect(raw, endpoint, self._rng)
         if is_connecting:
-            return _Dealer(socket, endpoint, complaints)
-        if complaints is not None:
-            complaints.close()
+            return _Dealer(socket, endpoint, monitor)
+        if monitor is not None:
+            monitor.close()
         socket.close(0)
         self._drop("bad endpoint")
         return None
 
-    def _put(self, dealer: _Dealer, frame: Frame) -> None:
-        for data in encoded(frame, self._tag, self._drop):
+    def _send_frame(self, dealer: _Dealer, frame: Frame) -> None:
+        for data in encode_frame(frame, self._tag, self._drop):
             if not dealer.send(data):
                 self._drop("receiver is slow")
 
-    def _hear(self, endpoint: str, parts: list[bytes]) -> None:
+    def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
         """Drop a reply on a send-only connection, and report it if it is a rejection."""
         if not parts:
             return
         self._drop("answer to a member")
-        why = self._rejection(parts)
-        if why is not None:
-            self._reject(endpoint, why)
+        reason = self._rejection_reason(parts)
+        if reason is not None:
+            self._report_rejection(endpoint, reason)
 
-    def _on_refused(self, endpoint: str, key: str, why: str) -> None:
-        refused = self._refused.setdefault(endpoint, Counter())
-        refused[key] += 1
-        if sum(count >= REFUSED_COUNT for count in refused.values()) == len(self._keyring.marks):
-            self._reject(endpoint, why)
+    def _handle_refusal(self, endpoint: str, key: str, reason: str) -> None:
+        counts = self._refusal_counts.setdefault(endpoint, Counter())
+        counts[key] += 1
+        if sum(count >= REFUSALS_BEFORE_REPORT_COUNT for count in counts.values()) == len(self._keyring.marks):
+            self._report_rejection(endpoint, reason)
 
-    def _reject(self, endpoint: str, why: str) -> None:
-        if endpoint in self._told:
+    def _report_rejection(self, endpoint: str, reason: str) -> None:
+        if endpoint in self._reported:
             return
-        if len(self._told) >= _TOLD_MAX_COUNT:
-            self._told.clear()
-        self._told.add(endpoint)
-        self._rejected(endpoint, why)
+        if len(self._reported) >= _REPORTED_MAX_COUNT:
+            self._reported.clear()
+        self._reported.add(endpoint)
+        self._on_rejected(endpoint, reason)
 
-    def _rejection(self, parts: list[bytes]) -> str | None:
+    def _rejection_reason(self, parts: list[bytes]) -> str | None:
         """Return why the sender of a reply is incompatible with this node, or None if the reply does not show that."""
         try:
             frame = wire.decode(parts[0], self._tag)
@@ -251,4 +261,6 @@ class Peers:
             return None
         except wire.WireError as error:
             return str(error)
-        return next((told_by_others(it.reason) for it in frame.messages if isinstance(it, Rejected)), None)
+        return next(
+            (told_by_others(message.reason) for message in frame.messages if isinstance(message, Rejected)), None
+        )

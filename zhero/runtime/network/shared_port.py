@@ -17,18 +17,18 @@ from collections.abc import Callable, Iterable
 
 from ...cluster.directory import NodeEntry, parse_endpoint
 
-PATIENCE_S = 1.0
+REGISTRATION_WAIT_S = 1.0
 """Time to wait for the holder of a port to register. A node binds first and registers shortly afterwards."""
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
-async def is_neighbours(endpoint: str, entries: Callable[[], Iterable[NodeEntry]]) -> bool:
+async def is_held_by_local_node(endpoint: str, entries: Callable[[], Iterable[NodeEntry]]) -> bool:
     """Return whether a node of this cluster on this host holds the endpoint's port."""
-    until_s = time.monotonic() + PATIENCE_S
+    until_s = time.monotonic() + REGISTRATION_WAIT_S
     while not any(_port(endpoint) in (_port(entry.endpoint), _port(entry.door)) for entry in entries()):
         if time.monotonic() > until_s:
             return False
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return True
 
 

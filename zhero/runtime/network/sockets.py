@@ -28,10 +28,10 @@ from ...errors import BindFailed
 from .inflow import Inflow
 from .watched import Socket, WatchedSocket
 
-ANOTHERS_NAME = "denied: another's name"
+WRONG_IDENTITY = "denied: another's name"
 """Drop reason for a frame whose sender is not the node that authenticated on the connection."""
 
-Context = zmq.Context[Socket]
+ZmqContext = zmq.Context[Socket]
 
 MESSAGE_MAX_BYTES = FRAME_MAX_BYTES + 64
 """Size limit for libzmq, which applies to the encrypted frame. Encryption adds 33 bytes."""
@@ -42,7 +42,7 @@ LINGER_MS = 200
 RECONNECT_MS = (100, 300)
 RECONNECT_MAX_MS = 5_000
 CONNECT_TIMEOUT_MS = 3_000
-UNHEARD_MS = 3_000
+UNACKED_TIMEOUT_MS = 3_000
 """Time without a TCP acknowledgement after which a connection is closed and opened again.
 
 TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long again. Only
@@ -51,24 +51,26 @@ a stopped process does.
 """
 HANDSHAKE_MS = 5_000
 BACKLOG = 1_024
-SKIPPED_COUNT = 100
+SKIP_BATCH_COUNT = 100
 """Number of excess parts of a message that are discarded in one call."""
 CONNECTIONS_MAX_COUNT = 10_000
 """Maximum number of connections whose file descriptors a `MessageReader` caches."""
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
-KEEPALIVE_IDLE_S, KEEPALIVE_EVERY_S, KEEPALIVE_COUNT = 60, 30, 3
+KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT = 60, 30, 3
 
 
-def new_context() -> Context:
+def new_context() -> ZmqContext:
     """Create a context that allows enough sockets for a large cluster."""
-    context: Context = zmq.Context()
+    context: ZmqContext = zmq.Context()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX_COUNT)
     return context
 
 
-def new_socket(context: Context, kind: int, *, send_max: int, receive_max: int, linger_ms: int = LINGER_MS) -> Socket:
+def new_socket(
+    context: ZmqContext, kind: int, *, send_max: int, receive_max: int, linger_ms: int = LINGER_MS
+) -> Socket:
     """Create a socket with the common options.
 
     Args:
@@ -76,7 +78,7 @@ def new_socket(context: Context, kind: int, *, send_max: int, receive_max: int, 
         send_max: Maximum number of queued outgoing frames per connection.
         receive_max: Maximum number of queued incoming frames per connection.
     """
-    made = context.socket(kind)
+    socket = context.socket(kind)
     for option, value in (
         (zmq.LINGER, linger_ms),
         (zmq.SNDHWM, send_max),
@@ -85,14 +87,14 @@ def new_socket(context: Context, kind: int, *, send_max: int, receive_max: int, 
         (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S),
-        (zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_EVERY_S),
+        (zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S),
         (zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_COUNT),
     ):
-        made.setsockopt(option, value)
-    return made
+        socket.setsockopt(option, value)
+    return socket
 
 
-def bind(socket: Socket, endpoint: str, what: str) -> str:
+def bind(socket: Socket, endpoint: str, error_prefix: str) -> str:
     """Bind a socket, and return the bound endpoint with its actual port.
 
     Args:
@@ -107,7 +109,9 @@ def bind(socket: Socket, endpoint: str, what: str) -> str:
         socket.bind(endpoint)
     except zmq.ZMQError as error:
         reason = error.strerror or str(error)
-        raise BindFailed(f"{what} {endpoint}: {reason}; choose another port, or port 0 for a free one") from error
+        raise BindFailed(
+            f"{error_prefix} {endpoint}: {reason}; choose another port, or port 0 for a free one"
+        ) from error
     return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
@@ -117,7 +121,7 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
         (zmq.RECONNECT_IVL, rng.randint(*RECONNECT_MS)),  # libzmq adds jitter only if there is no maximum
         (zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS),
         (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
-        (zmq.TCP_MAXRT, UNHEARD_MS),
+        (zmq.TCP_MAXRT, UNACKED_TIMEOUT_MS),
         (zmq.IPV6, 1 if "[" in endpoint else 0),
     ):
         socket.setsockopt(option, value)
@@ -129,7 +133,7 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
 
 
 def monitor(
-    context: Context, watched: WatchedSocket, endpoint: str, events: int, read: Callable[[Socket], None]
+    context: ZmqContext, watched: WatchedSocket, endpoint: str, events: int, read: Callable[[Socket], None]
 ) -> WatchedSocket:
     """Start reading the connection events of a socket through an inproc endpoint, on the running loop."""
     with watched.access() as socket:
@@ -143,7 +147,7 @@ def monitor(
     return reader
 
 
-class Complaints:
+class HandshakeMonitor:
     """Reports failed handshakes and lost connections of an outgoing socket, on the running event loop.
 
     Args:
@@ -156,16 +160,16 @@ class Complaints:
 
     def __init__(
         self,
-        context: Context,
+        context: ZmqContext,
         socket: WatchedSocket,
-        hear: Callable[[str], None],
-        lost: Callable[[], None] | None = None,
+        on_refused: Callable[[str], None],
+        on_lost: Callable[[], None] | None = None,
     ) -> None:
-        self._hear = hear
-        self._lost = lost
+        self._on_refused = on_refused
+        self._on_lost = on_lost
         self._watched = socket
         endpoint = f"inproc://zhero-complaints-{next(self._numbers)}"
-        events = _HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if lost is not None else 0)
+        events = _HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if on_lost is not None else 0)
         self._monitor = monitor(context, socket, endpoint, events, self._read)
 
     def close(self) -> None:
@@ -177,25 +181,25 @@ class Complaints:
     def _read(self, socket: Socket) -> None:
         event, value = struct.unpack("=hi", read_parts(socket, 2)[0])
         if event == zmq.EVENT_DISCONNECTED:
-            if self._lost is not None:
-                self._lost()
+            if self._on_lost is not None:
+                self._on_lost()
             return
         if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.EAGAIN:
             return  # a timeout, not a refusal
         if value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
-            self._hear("only one side uses encryption: give both the same secret")
+            self._on_refused("only one side uses encryption: give both the same secret")
         else:
-            self._hear("the peer has a different secret, or is not a zhero node")
+            self._on_refused("the peer has a different secret, or is not a zhero node")
 
 
-class Drops:
+class DropCounter:
     """Counts dropped frames by reason. The reasons are a fixed set of strings."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
 
-    def __call__(self, why: str) -> None:
-        self.counts[why] = self.counts.get(why, 0) + 1
+    def __call__(self, reason: str) -> None:
+        self.counts[reason] = self.counts.get(reason, 0) + 1
 
 
 def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
@@ -212,7 +216,7 @@ def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
     return parts
 
 
-class Messages:
+class MessageReader:
     """Reads the multipart messages of a socket, without letting a message with very many parts block the loop.
 
     Excess parts are discarded over several calls. A sender of very many parts is marked to be disconnected.
@@ -226,13 +230,13 @@ class Messages:
         user: The authenticated user of the last message, or "" if there is none.
     """
 
-    def __init__(self, parts_max: int, inflow: Inflow | None = None, *, named: bool = False) -> None:
+    def __init__(self, parts_max: int, inflow: Inflow | None = None, *, identify_sender: bool = False) -> None:
         self._parts_max = parts_max
         self._inflow = inflow
-        self._named = named
+        self._identify_sender = identify_sender
         self._descriptors: dict[bytes, int] = {}
         self._descriptor = -1  # of the last message
-        self._has_rest = False
+        self._has_excess_parts = False
         self.user = ""
 
     def read(self, socket: Socket) -> list[bytes]:
@@ -241,42 +245,42 @@ class Messages:
         Raises:
             zmq.Again: No message is waiting.
         """
-        if self._has_rest:
+        if self._has_excess_parts:
             self._skip(socket)
             return []
         inflow = self._inflow
         first = socket.recv(zmq.NOBLOCK)
         parts = [first]
         self._descriptor = descriptor = self._descriptors.get(first, -1)
-        asks = self._named or (inflow is not None and descriptor < 0)
+        needs_metadata = self._identify_sender or (inflow is not None and descriptor < 0)
         self.user = ""
         while socket.getsockopt(zmq.RCVMORE):
             if len(parts) > self._parts_max:
-                self._has_rest = True
+                self._has_excess_parts = True
                 break
-            if asks:
+            if needs_metadata:
                 part = socket.recv(copy=False)
                 parts.append(part.bytes)
-                self.user = _user_of(part) if self._named else ""
+                self.user = _user_of(part) if self._identify_sender else ""
                 self._descriptor = descriptor = int(part.get(zmq.SRCFD))
             else:
                 parts.append(socket.recv())
         if inflow is not None:
-            if asks:
+            if needs_metadata:
                 if len(self._descriptors) >= CONNECTIONS_MAX_COUNT:
                     self._descriptors.clear()
                 self._descriptors[first] = descriptor
-            inflow.read(descriptor)
+            inflow.record_message(descriptor)
         return parts
 
     def _skip(self, socket: Socket) -> None:
-        for _ in range(SKIPPED_COUNT):
+        for _ in range(SKIP_BATCH_COUNT):
             socket.recv()
             if not socket.getsockopt(zmq.RCVMORE):
-                self._has_rest = False
+                self._has_excess_parts = False
                 return
         if self._inflow is not None:
-            self._inflow.condemn(self._descriptor)
+            self._inflow.mark_for_disconnect(self._descriptor)
 
 
 def _user_of(part: zmq.Frame) -> str:
@@ -287,22 +291,22 @@ def _user_of(part: zmq.Frame) -> str:
         return ""
 
 
-def encoded(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
+def encode_frame(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
     """Encode a frame. If it is too large, encode each message as its own frame, and drop any that still do not fit."""
     try:
         return (wire.encode(frame, tag),)
     except wire.WireInvalid:
-        return _one_by_one(frame, tag, drop)
+        return _encode_separately(frame, tag, drop)
 
 
-def _one_by_one(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
-    single = [Frame(frame.sender, frame.to, [message], [], 0, frame.ack) for message in frame.messages]
-    single += [
-        Frame(frame.sender, frame.to, [], [message], frame.first_sequence + place, frame.ack)
-        for place, message in enumerate(frame.reliable)
+def _encode_separately(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
+    single_frames = [Frame(frame.sender, frame.to, [message], [], 0, frame.ack) for message in frame.messages]
+    single_frames += [
+        Frame(frame.sender, frame.to, [], [message], frame.first_sequence + offset, frame.ack)
+        for offset, message in enumerate(frame.reliable)
     ]
-    for one in single:
+    for single_frame in single_frames:
         try:
-            yield wire.encode(one, tag)
+            yield wire.encode(single_frame, tag)
         except wire.WireInvalid:
             drop("can't be sent")

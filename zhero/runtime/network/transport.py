@@ -29,20 +29,20 @@ from ...core.schema.values import Incarnation, MemberInfo
 from ...errors import BindFailed
 from ...logger import LOG
 from .gate import Gate
-from .heartbeats import Listener, Publisher
+from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow
-from .peers import Peers, Rejection
-from .sockets import ANOTHERS_NAME, Drops, Messages, bind, encoded, new_context, new_socket
+from .peers import PeerConnections, RejectionHandler
+from .sockets import WRONG_IDENTITY, DropCounter, MessageReader, bind, encode_frame, new_context, new_socket
 from .watched import Socket, WatchedSocket
 
 _QUEUED_FRAMES_MAX = 10_000
 
 
-def _ignore_life(life: Incarnation) -> None:
+def _ignore_loss(incarnation: Incarnation) -> None:
     pass
 
 
-def _ignore_rejection(endpoint: str, why: str) -> None:
+def _ignore_rejection(endpoint: str, reason: str) -> None:
     pass
 
 
@@ -60,25 +60,25 @@ class Transport:
     def __init__(
         self,
         cluster: str,
-        receive: Callable[[Frame, bool], None],
+        on_frame: Callable[[Frame, bool], None],
         *,
         rng: Random,
-        lost: Callable[[Incarnation], None] = _ignore_life,
-        rejected: Rejection = _ignore_rejection,
+        on_lost: Callable[[Incarnation], None] = _ignore_loss,
+        on_rejected: RejectionHandler = _ignore_rejection,
         keyring: Keyring = PLAIN,
         logger: logging.Logger | None = None,
     ) -> None:
         self._keyring = keyring
         self._log = logger or LOG
         self._tag = wire.cluster_tag(cluster)
-        self._receive = receive
+        self._on_frame = on_frame
         self._rng = rng
-        self._lost = lost
-        self._rejected = rejected
+        self._on_lost = on_lost
+        self._on_rejected = on_rejected
         self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
-        self._drop = Drops()
-        self._connections: dict[Incarnation, bytes] = {}  # by client, least recently active first
-        self._open = False
+        self._drop = DropCounter()
+        self._routing_ids: dict[Incarnation, bytes] = {}  # by client, least recently active first
+        self._is_open = False
 
     @property
     def dropped(self) -> Mapping[str, int]:
@@ -87,10 +87,10 @@ class Transport:
 
     def catch_up(self) -> None:
         """Read all heartbeats that have arrived, without waiting for the next batch."""
-        for listener in self._listeners.values():
-            listener.catch_up()
+        for subscriber in self._subscribers.values():
+            subscriber.catch_up()
 
-    def open(self, endpoint: str, me: Incarnation) -> str:
+    def open(self, endpoint: str, local: Incarnation) -> str:
         """Bind the inbox, and return the bound endpoint with its actual port. Nothing is read until `listen`.
 
         Args:
@@ -99,11 +99,11 @@ class Transport:
         Raises:
             BindFailed: The address is in use, or does not belong to this host.
         """
-        self._me = me
+        self._local = local
         self._context = new_context()
         self.gate = Gate(self._context, self._keyring, self._log)
         inflow = Inflow()
-        self._messages = Messages(2, inflow, named=self._keyring.is_per_node)
+        self._reader = MessageReader(2, inflow, identify_sender=self._keyring.is_per_node)
         self._inbox = WatchedSocket(
             new_socket(self._context, zmq.ROUTER, send_max=_QUEUED_FRAMES_MAX, receive_max=_QUEUED_FRAMES_MAX),
             self._read,
@@ -121,7 +121,7 @@ class Transport:
             self._context.term()
             raise
 
-    def open_door(self, endpoint: str) -> bool:
+    def bind_shared_port(self, endpoint: str) -> bool:
         """Bind the inbox to a second endpoint as well. Return False if the endpoint is in use."""
         try:
             with self._inbox.access() as socket:
@@ -130,121 +130,121 @@ class Transport:
             return False
         return True
 
-    def publisher(self, endpoint: str) -> Publisher:
+    def create_publisher(self, endpoint: str) -> HeartbeatPublisher:
         """Create the heartbeat publisher. The caller must close it before `term`.
 
         Raises:
             BindFailed: The endpoint is in use.
         """
-        return Publisher(self._context, self._tag, endpoint, self._keyring, self.gate)
+        return HeartbeatPublisher(self._context, self._tag, endpoint, self._keyring, self.gate)
 
     def listen(self) -> None:
         """Start reading the sockets on the running event loop."""
         common = self._context, self._tag, self._keyring, self._rng, self._drop
-        self._peers = Peers(*common, self._rejected)
-        self._listeners: dict[str, Listener] = {}  # at most one per allowed key
+        self._peers = PeerConnections(*common, self._on_rejected)
+        self._subscribers: dict[str, HeartbeatSubscriber] = {}  # at most one per allowed key
         if not self._keyring.is_per_node:
-            self._listener("")
+            self._subscriber_for("")
         self._inbox.start()
-        self._open = True
+        self._is_open = True
 
     def close(self) -> None:
         """Close all sockets. Queued frames may still be sent until `term` returns."""
-        if self._open:
-            self._open = False
-            for listener in self._listeners.values():
-                listener.close()
-            self._listeners.clear()
+        if self._is_open:
+            self._is_open = False
+            for subscriber in self._subscribers.values():
+                subscriber.close()
+            self._subscribers.clear()
             self._peers.close()
-            self._connections.clear()
+            self._routing_ids.clear()
         self._inbox.close()
 
     def term(self) -> None:
         """Block until queued frames are sent or have timed out. Call this after `close`, in any thread."""
         self._context.term()
 
-    def _listener(self, key: str) -> Listener:
+    def _subscriber_for(self, key: str) -> HeartbeatSubscriber:
         """Return the heartbeat subscriber for a key. All members share one, unless each node has its own key."""
         key = key if self._keyring.is_per_node else ""
-        if key not in self._listeners:
+        if key not in self._subscribers:
             common = self._context, self._tag, self._keyring, self._rng, self._drop
-            self._listeners[key] = Listener(*common, self._receive, self._lost, key)
-        return self._listeners[key]
+            self._subscribers[key] = HeartbeatSubscriber(*common, self._on_frame, self._on_lost, key)
+        return self._subscribers[key]
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def connect(self, member: MemberInfo) -> None:
         """Register a member as a receiver and subscribe to its heartbeats, or update its endpoints."""
-        if self._open:
-            self._connections.pop(member.incarnation, None)
+        if self._is_open:
+            self._routing_ids.pop(member.incarnation, None)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)
             if key not in self._keyring.marks and self._keyring.is_per_node:
                 self._drop("not allowed")
                 return
             self._peers.connect(member.incarnation, member.endpoint, key)
             if member.heartbeat_endpoint:
-                self._listener(key).connect(member.incarnation, member.heartbeat_endpoint, key)
+                self._subscriber_for(key).connect(member.incarnation, member.heartbeat_endpoint, key)
 
-    def disconnect(self, life: Incarnation) -> None:
+    def disconnect(self, incarnation: Incarnation) -> None:
         """Close the connections to a member."""
-        if self._open:
-            self._peers.disconnect(life)
-            for listener in self._listeners.values():
-                listener.disconnect(life)
+        if self._is_open:
+            self._peers.disconnect(incarnation)
+            for subscriber in self._subscribers.values():
+                subscriber.disconnect(incarnation)
 
-    def knock(self, endpoint: str, frame: Frame) -> None:
+    def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to any node that listens at the endpoint."""
-        if self._open:
-            self._peers.knock(endpoint, frame)
+        if self._is_open:
+            self._peers.send_to_endpoint(endpoint, frame)
 
     def send(self, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a connected member, or to a client from which a frame has arrived."""
-        if not self._open or self._peers.send(to, frame):
+        if not self._is_open or self._peers.send(to, frame):
             return
-        connection = self._connections.get(to)
-        if connection is None:
+        routing_id = self._routing_ids.get(to)
+        if routing_id is None:
             self._drop("unknown receiver")
             return
-        for data in encoded(frame, self._tag, self._drop):
-            self._put(connection, data, to)
+        for data in encode_frame(frame, self._tag, self._drop):
+            self._reply(routing_id, data, to)
 
-    def _put(self, connection: bytes, data: bytes, to: Incarnation) -> None:
+    def _reply(self, routing_id: bytes, data: bytes, to: Incarnation) -> None:
         try:
-            self._inbox.send(data, connection)
+            self._inbox.send(data, routing_id)
         except zmq.Again:
             self._drop("receiver is slow")
         except zmq.ZMQError:
             self._drop("receiver is gone")
-            self._connections.pop(to, None)
+            self._routing_ids.pop(to, None)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def _read(self, socket: Socket) -> None:
         """Read one message, which must consist of a routing id and exactly one frame."""
-        connection, *parts = self._messages.read(socket) or (b"",)
+        routing_id, *parts = self._reader.read(socket) or (b"",)
         if len(parts) > 1:
             self._drop("extra parts")
         elif parts and parts[0]:
-            self._take(connection, parts[0], self._messages.user)
+            self._deliver(routing_id, parts[0], self._reader.user)
 
-    def _take(self, connection: bytes, data: bytes, mark: str) -> None:
+    def _deliver(self, routing_id: bytes, data: bytes, key_id: str) -> None:
         try:
             frame = wire.decode(data, self._tag)
         except wire.WireError as error:
             self._drop(type(error).__name__)
             if not isinstance(error, wire.WireInvalid):
-                self._reject(connection, str(error))
+                self._reject(routing_id, str(error))
             return
-        if not self._keyring.is_authorized(frame.sender.node, mark):
-            self._drop(ANOTHERS_NAME)
+        if not self._keyring.is_authorized(frame.sender.node, key_id):
+            self._drop(WRONG_IDENTITY)
             return
         if frame.sender not in self._peers:
-            self._connections.pop(frame.sender, None)
-            self._connections[frame.sender] = connection
-            if len(self._connections) > CLIENTS_MAX_COUNT:
-                del self._connections[next(iter(self._connections))]
-        self._receive(frame, self._inbox.has_more())
+            self._routing_ids.pop(frame.sender, None)
+            self._routing_ids[frame.sender] = routing_id
+            if len(self._routing_ids) > CLIENTS_MAX_COUNT:
+                del self._routing_ids[next(iter(self._routing_ids))]
+        self._on_frame(frame, self._inbox.has_more())
 
-    def _reject(self, connection: bytes, why: str) -> None:
-        data = wire.encode(Frame(self._me, None, [Rejected(why)]), self._tag)
-        self._put(connection, data, self._me)
+    def _reject(self, routing_id: bytes, reason: str) -> None:
+        data = wire.encode(Frame(self._local, None, [Rejected(reason)]), self._tag)
+        self._reply(routing_id, data, self._local)

@@ -108,7 +108,7 @@ class WatchedSocket:
                 self._schedule()
                 return
         if self._inflow is not None:
-            self._inflow.emptied += 1
+            self._inflow.drain_count += 1
         if self._batch_s:
             self._batch(has_read)
 

@@ -17,9 +17,9 @@ from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.values import Incarnation, NodeId
-from zhero.runtime.network.heart import Heart, Pulse
-from zhero.runtime.network.heartbeats import Publisher
-from zhero.runtime.network.sockets import Context, new_context
+from zhero.runtime.network.heart import HeartbeatConfig, HeartbeatThread
+from zhero.runtime.network.heartbeats import HeartbeatPublisher
+from zhero.runtime.network.sockets import ZmqContext, new_context
 
 PATIENCE_S = 20.0
 LOGGER = logging.getLogger("zhero.test")
@@ -55,7 +55,7 @@ def block_until_noticed(lines: Lines) -> None:
 @pytest.mark.parametrize(("who", "named"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
 def test_blocked_loop_is_logged_with_job_and_on_resume(lines: Lines, who: str | None, named: str) -> None:
     async def scenario() -> None:
-        heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: who, warn_ms=300)
+        heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: who, warn_ms=300)
         heart.start()
         try:
             block_until_noticed(lines)
@@ -74,7 +74,7 @@ def test_blocked_loop_is_logged_with_job_and_on_resume(lines: Lines, who: str | 
 def test_responsive_loop_logs_nothing(lines: Lines) -> None:
     async def scenario() -> None:
         looked = asyncio.Event()
-        heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
+        heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
         heart.start()
         asyncio.get_running_loop().call_later(0.6, looked.set)  # the thread has checked once by then
         await looked.wait()
@@ -87,7 +87,7 @@ def test_responsive_loop_logs_nothing(lines: Lines) -> None:
 def test_repeated_start_and_stop_leaks_no_thread() -> None:
     async def scenario() -> None:
         for _ in range(200):
-            heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: None)
+            heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None)
             heart.start()
             heart.stop()
 
@@ -105,7 +105,7 @@ BEAT = Heartbeat(number=0, join_number=1, view_hash=2, tasks_hash=3, slots=4, bu
 class Ear(threading.Thread):
     """A subscriber with its own thread, so that it receives heartbeats while the loop is blocked."""
 
-    def __init__(self, context: Context, endpoint: str) -> None:
+    def __init__(self, context: ZmqContext, endpoint: str) -> None:
         super().__init__(name="ear", daemon=True)
         self.beats: list[Heartbeat] = []
         self.moments: list[float] = []
@@ -136,14 +136,16 @@ class Ear(threading.Thread):
 
 
 @contextmanager
-def beating(*, stuck_after_ms: int = 60_000, marked: Callable[[], None] = lambda: None) -> Iterator[tuple[Heart, Ear]]:
+def beating(
+    *, stuck_after_ms: int = 60_000, marked: Callable[[], None] = lambda: None
+) -> Iterator[tuple[HeartbeatThread, Ear]]:
     """Provide a running heartbeat thread and a subscriber, and stop both afterwards."""
     context = new_context()
-    publisher = Publisher(context, TAG, "tcp://127.0.0.1:0")
+    publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
     ear = Ear(context, publisher.endpoint)
     ear.start()
-    pulse = Pulse(publisher, marked, stuck_after_ms)
-    heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: "job 7 (spin)", pulse=pulse)
+    pulse = HeartbeatConfig(publisher, marked, stuck_after_ms)
+    heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: "job 7 (spin)", config=pulse)
     heart.start()
     try:
         yield heart, ear
@@ -171,7 +173,7 @@ def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
 ) -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
-            heart.show(Frame(ME, None, [BEAT]), 50, news=False)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 50, is_urgent=False)
             async with asyncio.timeout(PATIENCE_S):
                 while not ear.beats:
                     await asyncio.sleep(0.01)
@@ -190,7 +192,7 @@ def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
 def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
-            heart.show(Frame(ME, None, [BEAT]), 20, news=False)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=False)
             ear.wait_for(lambda beats: len(beats) >= 20)
             first = ear.beats[0]
             assert [beat.number for beat in ear.beats] == list(range(first.number, first.number + len(ear.beats)))
@@ -204,7 +206,7 @@ def test_nothing_is_published_before_first_snapshot() -> None:
         with beating() as (heart, ear):
             await asyncio.sleep(0.2)
             assert ear.beats == []
-            heart.show(Frame(ME, None, [BEAT]), 20, news=True)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
             ear.wait_for(lambda beats: bool(beats))
 
     asyncio.run(scenario())
@@ -220,11 +222,11 @@ def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
             deadline = time.monotonic() + PATIENCE_S
             while not ear.beats:  # until it has subscribed
                 assert time.monotonic() < deadline
-                heart.show(Frame(ME, None, [BEAT]), 60_000, news=True)
+                heart.set_snapshot(Frame(ME, None, [BEAT]), 60_000, is_urgent=True)
                 time.sleep(0.01)
             begun, before = time.monotonic(), len(ear.beats)
             for view in range(100, 1_000):
-                heart.show(Frame(ME, None, [Heartbeat(0, 1, view, 0, 0, 0, 0)]), 60_000, news=True)
+                heart.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, view, 0, 0, 0, 0)]), 60_000, is_urgent=True)
                 time.sleep(0.0005)
             ear.wait_for(told(999))
             windows = (time.monotonic() - begun) / 0.05
@@ -236,7 +238,7 @@ def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
 def test_heartbeats_stop_while_loop_is_stuck(lines: Lines) -> None:
     async def scenario() -> None:
         with beating(stuck_after_ms=300) as (heart, ear):
-            heart.show(Frame(ME, None, [BEAT]), 20, news=True)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
             ear.wait_for(lambda beats: bool(beats) and beats[-1].age_ms > 100)
             deadline = time.monotonic() + PATIENCE_S
             while not any("heartbeats stopped" in told for told in lines.lines):
@@ -269,9 +271,9 @@ def test_mark_timer_calls_on_mark() -> None:
 def test_unencodable_snapshot_does_not_end_the_thread(lines: Lines) -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
-            heart.show(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, news=True)
+            heart.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, is_urgent=True)
             assert lines.first.wait(PATIENCE_S)
-            heart.show(Frame(ME, None, [BEAT]), 20, news=True)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
             ear.wait_for(lambda beats: bool(beats))
 
     asyncio.run(scenario())
@@ -282,10 +284,12 @@ def test_repeated_publishing_threads_leak_no_descriptors() -> None:
         context = new_context()
         before = 0
         for number in range(200):
-            publisher = Publisher(context, TAG, "tcp://127.0.0.1:0")
-            heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: None, pulse=Pulse(publisher, lambda: None))
+            publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
+            heart = HeartbeatThread(
+                asyncio.get_running_loop(), LOGGER, lambda: None, config=HeartbeatConfig(publisher, lambda: None)
+            )
             heart.start()
-            heart.show(Frame(ME, None, [BEAT]), 500, news=True)
+            heart.set_snapshot(Frame(ME, None, [BEAT]), 500, is_urgent=True)
             heart.stop()
             if number == 4:
                 before = len(os.listdir("/proc/self/fd"))

@@ -51,9 +51,9 @@ class Pair:
 
 @pytest.fixture
 def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    monkeypatch.setattr(inflow, "NOTICED_BYTES", 1_000)
-    monkeypatch.setattr(inflow, "UNENDED_MAX_BYTES", 10_000)
-    monkeypatch.setattr(inflow, "UNENDED_ALL_MAX_BYTES", 30_000)
+    monkeypatch.setattr(inflow, "SUSPICIOUS_BYTES", 1_000)
+    monkeypatch.setattr(inflow, "UNFINISHED_MAX_BYTES", 10_000)
+    monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 30_000)
     monkeypatch.setattr(inflow, "PENDING_MAX_BYTES", 50_000)
     made = Pair()
     yield made
@@ -67,80 +67,80 @@ def looks(it: Inflow, pair: Pair, count: int, *, read: bool = False, emptied: bo
     for _ in range(count):
         pair.say(LARGE)
         if read:
-            it.read(pair.near.fileno())
-        it.emptied += emptied
-        cut += it.look(pair.port)
+            it.record_message(pair.near.fileno())
+        it.drain_count += emptied
+        cut += it.enforce_limits(pair.port)
     return cut
 
 
 def test_unfinished_message_closes_connection(pair: Pair) -> None:
     it = Inflow()
-    it.opened(pair.near.fileno())
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 2) == []
-    assert it.is_odd
+    assert it.has_suspicious
     assert looks(it, pair, 1) == ["127.0.0.1"]
     assert pair.is_cut
-    assert not it.is_odd
+    assert not it.has_suspicious
 
 
 def test_complete_messages_have_no_total_limit(pair: Pair) -> None:
     it = Inflow()
-    it.opened(pair.near.fileno())
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 30, read=True) == []
     assert not pair.is_cut
 
 
 def test_data_waiting_for_busy_loop_has_higher_limit(pair: Pair) -> None:
     it = Inflow()
-    it.opened(pair.near.fileno())
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 12, emptied=False) == []
     assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
 def test_unfinished_message_is_detected_while_socket_never_drains(pair: Pair) -> None:
     it = Inflow()
-    it.opened(pair.near.fileno())
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 2, emptied=False) == []
     for _ in range(3):
-        it.read(-1)  # from another connection
+        it.record_message(-1)  # from another connection
     assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
 def test_total_limit_closes_connection_below_individual_limit(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
-    monkeypatch.setattr(inflow, "UNENDED_ALL_MAX_BYTES", 6_000)
+    monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 6_000)
     it = Inflow()
-    it.opened(pair.near.fileno())
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 1) == []
     assert looks(it, pair, 1) == ["127.0.0.1"]
 
 
 def test_marked_connection_is_closed_by_next_check(pair: Pair) -> None:
     it = Inflow()
-    it.opened(pair.near.fileno())
-    it.condemn(pair.near.fileno())
-    assert it.look(pair.port) == ["127.0.0.1"]
-    assert it.look(pair.port) == []
+    it.add_connection(pair.near.fileno())
+    it.mark_for_disconnect(pair.near.fileno())
+    assert it.enforce_limits(pair.port) == ["127.0.0.1"]
+    assert it.enforce_limits(pair.port) == []
 
 
 def test_subscriber_is_closed_at_total_byte_limit(pair: Pair) -> None:
-    it = Inflow(bytes_max=6_000)
-    it.opened(pair.near.fileno())
+    it = Inflow(max_bytes=6_000)
+    it.add_connection(pair.near.fileno())
     assert looks(it, pair, 1) == []
     assert looks(it, pair, 1) == ["127.0.0.1"]
 
 
 def test_descriptor_reused_for_another_file_is_left_alone(pair: Pair) -> None:
-    it = Inflow(bytes_max=1)
-    other, ours = Pair(), Inflow(bytes_max=1)
+    it = Inflow(max_bytes=1)
+    other, ours = Pair(), Inflow(max_bytes=1)
     end, beginning = os.pipe()
     try:
         for descriptor in (end, beginning, other.near.fileno(), 99_999):
-            it.opened(descriptor)
+            it.add_connection(descriptor)
         other.say(LARGE)
-        assert it.look(pair.port) == []  # that connection is on another port
+        assert it.enforce_limits(pair.port) == []  # that connection is on another port
         assert not other.is_cut
-        ours.opened(other.near.fileno())
-        assert ours.look(other.port) == ["127.0.0.1"]
+        ours.add_connection(other.near.fileno())
+        assert ours.enforce_limits(other.port) == ["127.0.0.1"]
     finally:
         os.close(end)
         os.close(beginning)

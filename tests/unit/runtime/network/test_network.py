@@ -26,7 +26,7 @@ from zhero.core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResul
 from zhero.errors import BindFailed, RuntimeDirInvalid
 from zhero.runtime.network import network as module
 from zhero.runtime.network.gate import Gate
-from zhero.runtime.network.network import Network, Site
+from zhero.runtime.network.network import Network, NetworkConfig
 
 PATIENCE_S = 15.0
 LOGGER = logging.getLogger("zhero.test")
@@ -44,16 +44,16 @@ class Heard:
     def receive(self, frame: Frame, more: bool) -> None:
         self.frames.append(frame)
 
-    def peer_lost(self, life: Incarnation) -> None:
-        self.lost.append(life)
+    def peer_lost(self, incarnation: Incarnation) -> None:
+        self.lost.append(incarnation)
 
-    def probed(self, life: Incarnation, found: ProbeResult) -> None:
-        self.probes.append((life, found))
+    def probed(self, incarnation: Incarnation, result: ProbeResult) -> None:
+        self.probes.append((incarnation, result))
 
     def seeds(self, endpoints: list[str]) -> None:
         self.looks.append(endpoints)
 
-    def rejected(self, endpoint: str, why: str) -> None:
+    def rejected(self, endpoint: str, reason: str) -> None:
         pass
 
     def known(self) -> set[tuple[NodeId, int]]:
@@ -78,7 +78,7 @@ def answer_at(gate: Gate, ended: threading.Event) -> None:
 @asynccontextmanager
 async def side(number: int, **given: Any) -> AsyncIterator[Side]:
     life = Incarnation(NodeId(number.to_bytes(16)), number, 0)
-    site = Site(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
+    site = NetworkConfig(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
     heard = Heard()
     network = Network(replace(site, **given), life, heard, LOGGER, Random(number))
     async with AsyncExitStack() as stack:
@@ -133,7 +133,7 @@ def test_shared_port_passes_to_another_local_node() -> None:
                 await first.aclose()
                 async with asyncio.timeout(PATIENCE_S):
                     while not [it for it in (two, three) if it.heard.frames]:
-                        stranger.network.carry_out(SendToEndpoint(known, stranger.ping(None)))
+                        stranger.network.execute(SendToEndpoint(known, stranger.ping(None)))
                         await asyncio.sleep(0.1)
                 async with side(4, bind=known) as four:  # the new holder has registered the port
                     assert four.me.endpoint != known
@@ -201,9 +201,9 @@ def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path)
 def test_each_network_effect_is_executed() -> None:
     async def main() -> None:
         async with side(1) as one, side(2) as two:
-            one.network.carry_out(SendToEndpoint(two.me.endpoint, one.ping(None, 1)))
-            one.network.carry_out(Connect(two.me))
-            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
+            one.network.execute(SendToEndpoint(two.me.endpoint, one.ping(None, 1)))
+            one.network.execute(Connect(two.me))
+            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
             await until(lambda: len(two.heard.frames) == 2)
             beat = Frame(two.me.incarnation, None, [Heartbeat(1, 1, 0, 0, 0, 0, 0)])
 
@@ -212,17 +212,17 @@ def test_each_network_effect_is_executed() -> None:
                 return beat in one.heard.frames
 
             await until(heard)
-            one.network.carry_out(Probe(two.me))
+            one.network.execute(Probe(two.me))
             await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.UNKNOWN)])
             two.network.publisher.close()
             await until(lambda: one.heard.lost == [two.me.incarnation])
-            one.network.carry_out(Disconnect(two.me.incarnation))
-            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 3)))
+            one.network.execute(Disconnect(two.me.incarnation))
+            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 3)))
             # The probe connected and disconnected without a handshake.
             await until(lambda: two.network.dropped().get("denied: unfinished handshake"))
             assert one.network.dropped()["unknown receiver"] == 1
         async with side(1) as one:
-            one.network.carry_out(Probe(two.me))
+            one.network.execute(Probe(two.me))
             await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.GONE)])
 
     asyncio.run(main())
@@ -233,20 +233,20 @@ def test_member_is_reached_once_its_host_name_resolves(monkeypatch: pytest.Monke
         known: dict[str, str] = {}
         asked: list[str] = []
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server(known, asked))
-        monkeypatch.setattr(module, "NAME_AGAIN_S", 0.02)
+        monkeypatch.setattr(module, "RESOLVE_RETRY_S", 0.02)
         async with side(1) as one, side(2) as two:
-            one.network.carry_out(Connect(named(two.me, "two.internal")))
+            one.network.execute(Connect(named(two.me, "two.internal")))
             await until(lambda: len(asked) >= 3)
-            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))  # lost, which is allowed
+            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))  # lost, which is allowed
             known["two.internal"] = "127.0.0.1"
 
             def arrived() -> bool:
-                one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
+                one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
                 return bool(two.heard.frames)
 
             await until(arrived)
             assert two.heard.frames[0].messages == [Ping(2)]
-            one.network.carry_out(SendToEndpoint(named(two.me, "two.internal").endpoint, one.ping(None, 3)))
+            one.network.execute(SendToEndpoint(named(two.me, "two.internal").endpoint, one.ping(None, 3)))
             await until(lambda: one.ping(None, 3) in two.heard.frames)
 
     asyncio.run(main())
@@ -256,17 +256,17 @@ def test_name_resolution_stops_when_member_is_disconnected(monkeypatch: pytest.M
     async def main() -> None:
         asked: list[str] = []
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server({}, asked))
-        monkeypatch.setattr(module, "NAME_AGAIN_S", 0.01)
+        monkeypatch.setattr(module, "RESOLVE_RETRY_S", 0.01)
         async with side(1) as one, side(2) as two:
-            one.network.carry_out(Connect(named(two.me, "gone.internal")))
+            one.network.execute(Connect(named(two.me, "gone.internal")))
             await until(lambda: len(asked) >= 2)
-            one.network.carry_out(Disconnect(two.me.incarnation))
+            one.network.execute(Disconnect(two.me.incarnation))
             tasks = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-network"]
             await until(lambda: sum(not task.done() for task in tasks) <= 2)  # one discovery task per node
             # A member that moves to an IP address needs no more lookups.
-            one.network.carry_out(Connect(named(two.me, "gone.internal")))
-            one.network.carry_out(Connect(two.me))
-            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))
+            one.network.execute(Connect(named(two.me, "gone.internal")))
+            one.network.execute(Connect(two.me))
+            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))
             await until(lambda: two.heard.frames)
 
     asyncio.run(main())
@@ -283,7 +283,7 @@ def test_closed_network_ignores_effects_and_leaves_no_tasks() -> None:
             Probe(two.me),
             Disconnect(two.me.incarnation),
         ):
-            one.network.carry_out(effect)
+            one.network.execute(effect)
         await until(lambda: len(asyncio.all_tasks()) == 1)
         assert one.heard.probes == []
 
