@@ -18,7 +18,7 @@ import pytest
 
 import zhero
 from zhero.core.limits import PROFILES, Limits
-from zhero.settings.fields import READERS
+from zhero.settings.fields import VALIDATORS
 from zhero.settings.resolve import resolve
 from zhero.tasks import options
 from zhero.tasks.task import Task
@@ -169,9 +169,9 @@ def test_the_page_on_tasks_has_every_option_with_its_default() -> None:
 
 def test_the_page_on_settings_has_every_setting_with_its_default() -> None:
     said = table_of("settings.md", "setting")
-    assert sorted(said) == sorted(READERS)
+    assert sorted(said) == sorted(VALIDATORS)
     settings = resolve()
-    for name in READERS:
+    for name in VALIDATORS:
         default = getattr(settings, name)
         if settings.origins[name] == "default" and default and name not in ("name", "cluster"):
             assert said[name] == (f"{default:g}" if isinstance(default, float) else str(default)), name

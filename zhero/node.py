@@ -42,7 +42,7 @@ from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
 from .settings import resolve as settings
-from .settings.process_kind import until_reloader
+from .settings.process_kind import wait_for_reloader
 from .tasks.decorator import task
 from .tasks.from_clients import taken_in
 from .tasks.limits import refuse_different, with_all_tasks
@@ -358,7 +358,7 @@ class Node(Hub):
 
     async def _open(self, stack: AsyncExitStack) -> Driver:
         self._log.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
-        self.settings = config = self.settings.renamed()
+        self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
         refuse_greenlets()
         watch_forks()
@@ -400,7 +400,7 @@ class Node(Hub):
         can_recover_journals = can_run_recovery_nodes(
             setup.network_config, driver.endpoint, majority=config.limits.majority
         )
-        if data_directory is not None and config.takes_a_slot and can_recover_journals:
+        if data_directory is not None and config.uses_journal_slot and can_recover_journals:
             self._adoption = adoption = JournalAdopter(
                 setup, config.slots, config.durability, driver.members, lambda: not driver.is_settled
             )
@@ -414,7 +414,7 @@ class Node(Hub):
 
     async def _stop_if_reloader(self) -> None:
         """Stop the node if this process becomes a file watcher whose child serves, as with `app.run(debug=True)`."""
-        if await until_reloader():
+        if await wait_for_reloader():
             self._log.info("· node stopping node=%s: this process is now a reloader, and its child serves", self.name)
             self._lifecycle.stop_within(self.settings.drain_timeout)
 
@@ -437,7 +437,7 @@ class Node(Hub):
         config = self.settings
         if config.data_dir is None or config.durability == "memory":
             return None
-        if not config.takes_a_slot:
+        if not config.uses_journal_slot:
             return DataDir(config.data_dir)
         warnings: list[str] = []
         try:

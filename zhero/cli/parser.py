@@ -18,7 +18,7 @@ from typing import Any, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
-from ..settings.fields import number_of
+from ..settings.fields import parse_number
 from ..views.log import printable
 from ..views.redaction import without_keys
 
@@ -228,7 +228,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--advertise", metavar="ENDPOINT", help="address that peers connect to, if it differs from --bind")
     run.add_argument("--profile", metavar="NAME", help="timing of failure detection: fast, lan (the default) or wan")
     run.add_argument(
-        "--workers", type=number_of, metavar="COUNT", help="number of concurrent jobs; 0 leaves them to other nodes"
+        "--workers", type=parse_number, metavar="COUNT", help="number of concurrent jobs; 0 leaves them to other nodes"
     )
     storage = run.add_mutually_exclusive_group()
     storage.add_argument(
@@ -239,7 +239,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--durability", metavar="LEVEL", help="durability of accepted jobs: memory, process (the default) or power"
     )
     run.add_argument(
-        "--drain-timeout", type=number_of, metavar="SECONDS", help="time that running jobs get to finish at shutdown"
+        "--drain-timeout", type=parse_number, metavar="SECONDS", help="time that running jobs get to finish at shutdown"
     )
     _add_security_options(run, "disable authentication and encryption; use only in a fully trusted network")
     _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready at this address")

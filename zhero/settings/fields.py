@@ -23,81 +23,81 @@ from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 
 AUTO, NO_DATA = "auto", "none"
 """Special values of `data_dir`: the first free journal slot of the project, and no journal."""
-SLOTS = ".zhero"
+JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
 PARTITIONS = ("available", "majority")
 DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
-STUCK_AFTER_S = (2, 24 * 3600)
+STUCK_AFTER_BOUNDS_S = (2, 24 * 3600)
 """The minimum and maximum of `stuck_after`. A shorter delay only means that the event loop is lagging."""
 
 
-class Wrong(Exception):
+class InvalidSetting(Exception):
     """An invalid setting value. The message completes the phrase "must be ..."."""
 
 
 def _label(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw.isprintable() and raw == raw.strip() and 0 < len(raw) <= NAME_MAX_LENGTH:
         return raw
-    raise Wrong(f"a string of 1 to {NAME_MAX_LENGTH} printable characters, without leading or trailing spaces")
+    raise InvalidSetting(f"a string of 1 to {NAME_MAX_LENGTH} printable characters, without leading or trailing spaces")
 
 
 def _cluster(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and re.fullmatch(CLUSTER_PATTERN, raw):
         return raw
-    raise Wrong(f"1 to {NAME_MAX_LENGTH} characters from A-Z a-z 0-9 . _ -, starting with a letter or digit")
+    raise InvalidSetting(f"1 to {NAME_MAX_LENGTH} characters from A-Z a-z 0-9 . _ -, starting with a letter or digit")
 
 
 def _integer(name: str, raw: object, base: Path) -> int:
-    least, most = BOUNDS[name]
-    if isinstance(raw, int) and not isinstance(raw, bool) and least <= raw <= most:
+    minimum, maximum = BOUNDS[name]
+    if isinstance(raw, int) and not isinstance(raw, bool) and minimum <= raw <= maximum:
         return raw
-    raise Wrong(f"a whole number from {least} to {most}")
+    raise InvalidSetting(f"a whole number from {minimum} to {maximum}")
 
 
 def _seconds(name: str, raw: object, base: Path) -> float:
-    least, most = BOUNDS.get(name, STUCK_AFTER_S)
-    span = raw.total_seconds() if isinstance(raw, timedelta) else raw
-    if isinstance(span, int | float) and not isinstance(span, bool) and least <= span <= most:
-        return float(span)
-    raise Wrong(f"a number of seconds from {least} to {most}")
+    minimum, maximum = BOUNDS.get(name, STUCK_AFTER_BOUNDS_S)
+    seconds = raw.total_seconds() if isinstance(raw, timedelta) else raw
+    if isinstance(seconds, int | float) and not isinstance(seconds, bool) and minimum <= seconds <= maximum:
+        return float(seconds)
+    raise InvalidSetting(f"a number of seconds from {minimum} to {maximum}")
 
 
 def _flag(name: str, raw: object, base: Path) -> bool:
     if isinstance(raw, bool):
         return raw
-    raise Wrong("true or false")
+    raise InvalidSetting("true or false")
 
 
 def _bind(name: str, raw: object, base: Path) -> str:
     host, _ = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and (host in ("*", "localhost") or is_ip(host)):
         return raw
-    raise Wrong("an address of this host, such as tcp://127.0.0.1:7040 (port 0 picks a free port)")
+    raise InvalidSetting("an address of this host, such as tcp://127.0.0.1:7040 (port 0 picks a free port)")
 
 
 def _advertise(name: str, raw: object, base: Path) -> str:
     host, port = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and host and host not in ANY_HOST and port < PORT_MAX:
         return raw
-    raise Wrong("an address at which peers can reach this node, such as tcp://203.0.113.5:7040")
+    raise InvalidSetting("an address at which peers can reach this node, such as tcp://203.0.113.5:7040")
 
 
 def _profile(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw in PROFILES:
         return raw
-    raise Wrong(f"one of {', '.join(PROFILES)}")
+    raise InvalidSetting(f"one of {', '.join(PROFILES)}")
 
 
 def _partition(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw in PARTITIONS:
         return raw
-    raise Wrong(f"one of {', '.join(PARTITIONS)}")
+    raise InvalidSetting(f"one of {', '.join(PARTITIONS)}")
 
 
 def _data_dir(name: str, raw: object, base: Path) -> Path | None:
     if raw == AUTO:
-        return Path(SLOTS)  # `resolve` completes the path.
+        return Path(JOURNAL_ROOT)  # `resolve` completes the path.
     if raw == NO_DATA:
         return None
     return _path(name, raw, base)
@@ -106,34 +106,34 @@ def _data_dir(name: str, raw: object, base: Path) -> Path | None:
 def _durability(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw in DURABILITIES:
         return raw
-    raise Wrong(f"one of {', '.join(DURABILITIES)}")
+    raise InvalidSetting(f"one of {', '.join(DURABILITIES)}")
 
 
 def _secret(name: str, raw: object, base: Path) -> Secret:
     if isinstance(raw, Secret):
         return raw
-    listed = _list(raw, str)
-    if listed is None or not 1 <= len(listed) <= SECRETS_MAX_COUNT:
-        raise Wrong(f"a string, or a list of up to {SECRETS_MAX_COUNT} strings with the current secret first")
-    for text in listed:
-        wrong = unmet_requirement(text)
-        if wrong is not None:
-            raise Wrong(wrong)
-    return Secret(tuple(listed))
+    items = _as_list(raw, str)
+    if items is None or not 1 <= len(items) <= SECRETS_MAX_COUNT:
+        raise InvalidSetting(f"a string, or a list of up to {SECRETS_MAX_COUNT} strings with the current secret first")
+    for text in items:
+        problem = unmet_requirement(text)
+        if problem is not None:
+            raise InvalidSetting(problem)
+    return Secret(tuple(items))
 
 
 def _endpoints(name: str, raw: object, base: Path) -> tuple[str, ...]:
-    listed = _list(raw, str)
-    if listed is None or len(listed) > JOIN_MAX_COUNT or not all(_is_reachable(it) for it in listed):
-        raise Wrong(f"at most {JOIN_MAX_COUNT} endpoints such as tcp://10.0.0.7:7040")
-    return tuple(listed)
+    items = _as_list(raw, str)
+    if items is None or len(items) > JOIN_MAX_COUNT or not all(_is_reachable(item) for item in items):
+        raise InvalidSetting(f"at most {JOIN_MAX_COUNT} endpoints such as tcp://10.0.0.7:7040")
+    return tuple(items)
 
 
 def _allow(name: str, raw: object, base: Path) -> tuple[str, ...]:
-    listed = _list(raw, str)
-    if not listed or not all(it.strip() for it in listed):
-        raise Wrong("public keys from `zhero keygen --node`, or files with one key per line")
-    return tuple(it if it.startswith(PUBLIC_PREFIX) else str(_path(name, it, base)) for it in listed)
+    items = _as_list(raw, str)
+    if not items or not all(item.strip() for item in items):
+        raise InvalidSetting("public keys from `zhero keygen --node`, or files with one key per line")
+    return tuple(item if item.startswith(PUBLIC_PREFIX) else str(_path(name, item, base)) for item in items)
 
 
 def _path(name: str, raw: object, base: Path) -> Path:
@@ -142,20 +142,20 @@ def _path(name: str, raw: object, base: Path) -> Path:
             return base / Path(raw).expanduser()
         except RuntimeError:  # `~user` names an unknown user.
             pass
-    raise Wrong("a path")
+    raise InvalidSetting("a path")
 
 
 def _paths(name: str, raw: object, base: Path) -> tuple[Path, ...]:
-    listed = _list(raw, str | Path)
-    if listed is None:
-        raise Wrong("a path, or a list of paths")
-    return tuple(_path(name, it, base) for it in listed)
+    items = _as_list(raw, str | Path)
+    if items is None:
+        raise InvalidSetting("a path, or a list of paths")
+    return tuple(_path(name, item, base) for item in items)
 
 
-def _list(raw: object, of: type[Any] | UnionType) -> list[Any] | None:
+def _as_list(raw: object, item_type: type[Any] | UnionType) -> list[Any] | None:
     """Return a single value or a sequence as a list. Return None if any item has the wrong type."""
-    listed = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
-    return listed if all(isinstance(it, of) for it in listed) else None
+    items = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
+    return items if all(isinstance(item, item_type) for item in items) else None
 
 
 def _is_reachable(endpoint: str) -> bool:
@@ -177,29 +177,29 @@ def is_service_link(variable: str, text: str) -> bool:
     return variable.endswith("_PORT") and "://" in text  # A person would set a bare port number.
 
 
-def number_of(text: str) -> object:
+def parse_number(text: str) -> object:
     """Parse an int or a float. Return other text unchanged, so that the validator can reject it by name."""
-    for kind in (int, float):
+    for number_type in (int, float):
         try:
-            return kind(text)
+            return number_type(text)
         except ValueError:
             pass
     return text
 
 
-def _flag_of(text: str) -> object:
+def _parse_flag(text: str) -> object:
     return {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}.get(text.lower(), text)
 
 
-def _endpoints_of(text: str) -> object:
+def _split_commas(text: str) -> object:
     return [part.strip() for part in text.split(",")]
 
 
-def _paths_of(text: str) -> object:
+def _split_paths(text: str) -> object:
     return text.split(os.pathsep)
 
 
-READERS: dict[str, Callable[[str, object, Path], object]] = {
+VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
     "name": _label,
     "tasks": _paths,
     "bind": _bind,
@@ -231,13 +231,13 @@ READERS: dict[str, Callable[[str, object, Path], object]] = {
 }
 """The validator of each setting, in display order."""
 
-FROM_TEXT: dict[Callable[[str, object, Path], object], Callable[[str], object]] = {
-    _paths: _paths_of,
-    _integer: number_of,
-    _seconds: number_of,
-    _endpoints: _endpoints_of,
-    _secret: _endpoints_of,
-    _allow: _endpoints_of,
-    _flag: _flag_of,
+ENV_PARSERS: dict[Callable[[str, object, Path], object], Callable[[str], object]] = {
+    _paths: _split_paths,
+    _integer: parse_number,
+    _seconds: parse_number,
+    _endpoints: _split_commas,
+    _secret: _split_commas,
+    _allow: _split_commas,
+    _flag: _parse_flag,
 }
 """The parser for environment variables, by validator. Validators that are not listed receive the string."""

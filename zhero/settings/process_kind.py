@@ -11,11 +11,11 @@ import os
 import sys
 import time
 
-RELOADER = "werkzeug._reloader"
-BECOMES_S = 60.0
+WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
+RELOADER_WAIT_S = 60.0
 """The time after which a serving process is no longer expected to turn into a reloader."""
-LOOK_S = 0.1
-DJANGO = ("manage.py", "django-admin", "django")
+POLL_INTERVAL_S = 0.1
+DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
 """The variable that passes the id of a test run to subprocesses. It is not a setting, so it has no `ZHERO_` prefix."""
 
@@ -50,17 +50,19 @@ def _pytest_pid() -> int:
     pid = os.getpid()
     try:
         while True:
-            parent = int(_proc(pid, "stat").rpartition(b")")[2].split()[1])
-            was_started_by_pytest = b"\0PYTEST_VERSION=" in b"\0" + _proc(pid, "environ")
+            parent = int(_read_proc_file(pid, "stat").rpartition(b")")[2].split()[1])
+            was_started_by_pytest = b"\0PYTEST_VERSION=" in b"\0" + _read_proc_file(pid, "environ")
             # A fork of pytest shows the same initial environment and command as pytest itself.
-            if not parent or not (was_started_by_pytest or _proc(pid, "cmdline") == _proc(parent, "cmdline")):
+            if not parent or not (
+                was_started_by_pytest or _read_proc_file(pid, "cmdline") == _read_proc_file(parent, "cmdline")
+            ):
                 return pid
             pid = parent
     except OSError:
         return pid if os.path.exists("/proc/self") else 0
 
 
-def _proc(pid: int, name: str) -> bytes:
+def _read_proc_file(pid: int, name: str) -> bytes:
     with open(f"/proc/{pid}/{name}", "rb") as file:
         return file.read()
 
@@ -70,7 +72,7 @@ def django_command() -> str | None:
 
     The result is "" if no command was given, and None if the program is not `manage.py` or `django-admin`.
     """
-    return (sys.argv[1:2] or [""])[0] if _command() in DJANGO else None
+    return (sys.argv[1:2] or [""])[0] if _program_name() in DJANGO_PROGRAMS else None
 
 
 def is_reloader() -> bool:
@@ -80,35 +82,35 @@ def is_reloader() -> bool:
     environment variable marks the child. `app.run(debug=True)` turns a running process into a reloader; only such a
     process imports Werkzeug's reloader module.
     """
-    words = sys.argv[1:]
-    if _is_reloaded():
+    arguments = sys.argv[1:]
+    if _is_reloader_child():
         return False
-    if RELOADER in sys.modules:
+    if WERKZEUG_RELOADER_MODULE in sys.modules:
         return True
-    if _command() in DJANGO:
-        return words[:1] in (["runserver"], ["runserver_plus"]) and "--noreload" not in words
-    if _command() != "flask" or "run" not in words or "--no-reload" in words:
+    if _program_name() in DJANGO_PROGRAMS:
+        return arguments[:1] in (["runserver"], ["runserver_plus"]) and "--noreload" not in arguments
+    if _program_name() != "flask" or "run" not in arguments or "--no-reload" in arguments:
         return False
     debug = os.environ.get("FLASK_DEBUG", "").lower() not in ("", "0", "false", "no")
-    return "--reload" in words or ("--no-debug" not in words and (debug or "--debug" in words))
+    return "--reload" in arguments or ("--no-debug" not in arguments and (debug or "--debug" in arguments))
 
 
-async def until_reloader() -> bool:
+async def wait_for_reloader() -> bool:
     """Wait until this process turns into a debug reloader. Return False once that can no longer be expected."""
-    until = time.monotonic() + BECOMES_S
-    while "werkzeug" in sys.modules and not _is_reloaded() and time.monotonic() < until:
-        if RELOADER in sys.modules:
+    deadline = time.monotonic() + RELOADER_WAIT_S
+    while "werkzeug" in sys.modules and not _is_reloader_child() and time.monotonic() < deadline:
+        if WERKZEUG_RELOADER_MODULE in sys.modules:
             return True
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return False
 
 
-def _is_reloaded() -> bool:
+def _is_reloader_child() -> bool:
     """Return whether a debug reloader started this process."""
     return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
 
 
-def _command() -> str:
+def _program_name() -> str:
     """Return the name of the running program. For `python -m flask`, that is the name of the package."""
     folder, name = os.path.split(sys.argv[0] if sys.argv else "")
     return os.path.basename(folder) if name == "__main__.py" else name.removesuffix(".exe")

@@ -33,16 +33,16 @@ from ..core.limits import NAME_MAX_LENGTH, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Li
 from ..errors import ConfigError
 from ..spelling import closest_match
 from ..views.redaction import without_keys
-from .fields import FROM_TEXT, READERS, SLOTS, Wrong, is_service_link
+from .fields import ENV_PARSERS, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
 from .process_kind import id_of_test_run, is_reloader, is_test
 
 PREFIX = "ZHERO_"
-PROTECTION = ("secret", "secret_file", "insecure", "key_file")
+SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
 JOURNAL_WAIT_MS = 1_000
 """The maximum time that an enqueue waits for the disk when the journal is the optional default one."""
-OF_THE_APPLICATION = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
+DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
 """The settings that tie a process to the running application. A test run ignores them in the project file."""
 
 
@@ -128,7 +128,7 @@ class Settings:
     key_file: Path | None
     allow: tuple[str, ...]
     identity: Identity | None
-    takes_a_slot: bool
+    uses_journal_slot: bool
     is_journal_optional: bool
     project: Project = field(repr=False)
     title: str | None = field(repr=False)
@@ -137,36 +137,36 @@ class Settings:
     def as_cluster(self) -> Cluster:
         """Return the description of the cluster that these settings select."""
         former: tuple[str, ...] = ()
-        why = doubt = ""
+        name_origin = name_warning = ""
         if is_reloader():
-            why = "the parent of a debug reloader has its own cluster"
+            name_origin = "the parent of a debug reloader has its own cluster"
         elif self.origins["cluster"] == "default" and is_test():
-            why = "a test run has its own cluster"
+            name_origin = "a test run has its own cluster"
         elif self.origins["cluster"] == "default":
             former = tuple(dict.fromkeys(name for _, name in self.project.former_clusters(self.title)))
-            why, doubt = (
+            name_origin, name_warning = (
                 f"project {self.project.title(self.title)} in {self.project.deployment.path}",
                 self.project.warning,
             )
-        protection = self.secret, self.insecure, self.identity
-        return Cluster(self.cluster, self.join, self.runtime_dir, *protection, former, why, doubt)
+        security = self.secret, self.insecure, self.identity
+        return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
 
     def slots(self) -> list[Path]:
         """Return the directories that may hold journal slots of this project, or [] if this node uses no slot."""
-        return [self.data_dir, *self.former_slots()] if self.takes_a_slot and self.data_dir is not None else []
+        return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
 
     def former_slots(self) -> list[Path]:
         """Return the existing directories in which earlier deployments may have left journal slots.
 
         zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         """
-        if not self.takes_a_slot or is_test():
+        if not self.uses_journal_slot or is_test():
             return []
-        named = [(folder, self.cluster) for folder in self.project.deployment.releases]
+        candidates = [(folder, self.cluster) for folder in self.project.deployment.releases]
         if self.origins["cluster"] == "default":
-            named += self.project.former_clusters(self.title)
-        found = dict.fromkeys(folder / SLOTS / name for folder, name in named)
-        return [it for it in found if it != self.data_dir and it.is_dir()]
+            candidates += self.project.former_clusters(self.title)
+        paths = dict.fromkeys(folder / JOURNAL_ROOT / name for folder, name in candidates)
+        return [path for path in paths if path != self.data_dir and path.is_dir()]
 
     @property
     def limits(self) -> Limits:
@@ -185,16 +185,16 @@ class Settings:
             quorum=self.quorum,
         )
 
-    def renamed(self) -> Settings:
+    def for_current_process(self) -> Settings:
         """Return these settings with the default node name recomputed, because a fork has a new process id."""
         return replace(self, name=_default_name()) if self.origins["name"] == "default" else self
 
     def explain(self) -> list[tuple[str, object, str]]:
         """Return the name, value and origin of each setting, in display order."""
-        return [(name, getattr(self, name), self.origins[name]) for name in READERS]
+        return [(name, getattr(self, name), self.origins[name]) for name in VALIDATORS]
 
 
-def resolve(**given: object) -> Settings:
+def resolve(**arguments: object) -> Settings:
     """Resolve and validate the settings of this process.
 
     Args:
@@ -205,43 +205,45 @@ def resolve(**given: object) -> Settings:
             redacted.
     """
     try:
-        return _resolve(given)
+        return _resolve(arguments)
     except ConfigError as error:
-        told = str(error)
-        shown = without_keys(told)
-        if shown == told:
+        message = str(error)
+        redacted = without_keys(message)
+        if redacted == message:
             raise
-        raise ConfigError(shown) from None
+        raise ConfigError(redacted) from None
 
 
-def _resolve(given: Mapping[str, object]) -> Settings:
-    project = _read_project()
-    sources = [_arguments(given), _environment(), project.source]
-    values: dict[str, Any] = _defaults(project)
+def _resolve(arguments: Mapping[str, object]) -> Settings:
+    config = _read_project()
+    sources = [_arguments(arguments), _environment(), config.source]
+    values: dict[str, Any] = _defaults(config)
     origins = dict.fromkeys(values, "default")
-    for name, read in READERS.items():
-        found = next((source for source in sources if name in source.values), None)
-        if found is None:
+    for name, validate in VALIDATORS.items():
+        winner = next((source for source in sources if name in source.values), None)
+        if winner is None:
             continue
-        origins[name] = found.origin(name)
-        raw = found.values[name]
+        origins[name] = winner.origin(name)
+        raw = winner.values[name]
         try:
-            values[name] = read(name, raw, found.base)
-        except Wrong as wrong:
-            shown = "" if name == "secret" else f" = {raw!r}"
-            raise ConfigError(f"{name}{shown} ({origins[name]}): must be {wrong}") from None
+            values[name] = validate(name, raw, winner.base)
+        except InvalidSetting as error:
+            value_text = "" if name == "secret" else f" = {raw!r}"
+            raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
     if is_reloader():
-        _be_alone(values, origins)
-    _choose_protection(values, origins, sources)
-    is_asked_for = origins["durability"] != "default" and values["durability"] != "memory"
+        _isolate_reloader(values, origins)
+    _choose_security(values, origins, sources)
+    wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
-    is_optional = origins["data_dir"] == origins["durability"] == "default" and not (is_test() or project.it.warning)
-    if is_optional or (is_asked_for and origins["data_dir"] == "default"):
-        values["data_dir"] = Path(SLOTS)
-    takes_a_slot = values["data_dir"] == Path(SLOTS)
-    if takes_a_slot:
-        values["data_dir"] = _journals_of(project.it) / values["cluster"]
-    if values["data_dir"] is None and is_asked_for:
+    is_optional = origins["data_dir"] == origins["durability"] == "default" and not (
+        is_test() or config.project.warning
+    )
+    if is_optional or (wants_journal and origins["data_dir"] == "default"):
+        values["data_dir"] = Path(JOURNAL_ROOT)
+    uses_journal_slot = values["data_dir"] == Path(JOURNAL_ROOT)
+    if uses_journal_slot:
+        values["data_dir"] = _journal_root(config.project) / values["cluster"]
+    if values["data_dir"] is None and wants_journal:
         raise ConfigError(
             f"durability = {values['durability']!r} ({origins['durability']}): needs a journal, but "
             f"data_dir ({origins['data_dir']}) disables it: remove that setting, or set it to a folder"
@@ -250,14 +252,14 @@ def _resolve(given: Mapping[str, object]) -> Settings:
         raise ConfigError(f'quorum = {values["quorum"]} ({origins["quorum"]}): requires partition = "majority"')
     settings = Settings(
         **values,
-        takes_a_slot=takes_a_slot,
+        uses_journal_slot=uses_journal_slot,
         is_journal_optional=is_optional,
-        project=project.it,
-        title=project.title,
+        project=config.project,
+        title=config.title,
         origins=origins,
     )
-    _refuse_open_door(settings)
-    _refuse_unknown_port(settings)
+    _require_secret_for_remote_access(settings)
+    _check_advertised_port(settings)
     return settings
 
 
@@ -265,7 +267,7 @@ def _default_name() -> str:
     return f"{socket.gethostname()}-{os.getpid()}"[-NAME_MAX_LENGTH:]
 
 
-def _be_alone(values: dict[str, Any], origins: dict[str, str]) -> None:
+def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     """Override the settings of a debug reloader's parent process, which loads the application but serves nothing.
 
     The port, the journal and the jobs belong to its child, whatever the configuration says.
@@ -273,31 +275,37 @@ def _be_alone(values: dict[str, Any], origins: dict[str, str]) -> None:
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
     values["workers"] = 0
-    origins.update(dict.fromkeys((*OF_THE_APPLICATION, "workers"), "not used: this is the parent of a debug reloader"))
+    origins.update(dict.fromkeys((*DEPLOYMENT_SETTINGS, "workers"), "not used: this is the parent of a debug reloader"))
 
 
-def _journals_of(project: Project) -> Path:
+def _journal_root(project: Project) -> Path:
     """Choose the folder in which the nodes of a project keep their journals.
 
     Prefer the project folder that survives deployments. If it is not writable, use the systemd or XDG state directory.
     As a last resort, use the folder of the current release.
     """
-    own = [
-        Path(it) for name in ("STATE_DIRECTORY", "XDG_STATE_HOME") for it in os.environ.get(name, "").split(":") if it
+    state_dirs = [
+        Path(path)
+        for name in ("STATE_DIRECTORY", "XDG_STATE_HOME")
+        for path in os.environ.get(name, "").split(":")
+        if path
     ]
-    home = Path(os.path.expanduser("~"))
-    if home.is_dir():
-        own.append(home / ".local" / "state")
-    for folder in (project.deployment.root / SLOTS, *(it / "zhero" for it in own if it.is_absolute())):
-        there = next(it for it in (folder, *folder.parents) if it.exists())
-        if os.access(there, os.W_OK | os.X_OK):
+    user_dir = Path(os.path.expanduser("~"))
+    if user_dir.is_dir():
+        state_dirs.append(user_dir / ".local" / "state")
+    for folder in (
+        project.deployment.root / JOURNAL_ROOT,
+        *(path / "zhero" for path in state_dirs if path.is_absolute()),
+    ):
+        existing = next(path for path in (folder, *folder.parents) if path.exists())
+        if os.access(existing, os.W_OK | os.X_OK):
             return folder
-    return project.folder / SLOTS
+    return project.folder / JOURNAL_ROOT
 
 
-def _defaults(project: _Found) -> dict[str, Any]:
+def _defaults(config: _ProjectConfig) -> dict[str, Any]:
     limits = Limits()
-    name = project.it.cluster(project.title)
+    name = config.project.cluster(config.title)
     return {
         "name": _default_name(),
         "tasks": None,
@@ -331,22 +339,22 @@ def _defaults(project: _Found) -> dict[str, Any]:
     }
 
 
-def _choose_protection(values: dict[str, Any], origins: dict[str, str], sources: list[_Source]) -> None:
+def _choose_security(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:
     """Select one of the security settings, and read its files. The first source that sets any of them decides.
 
     Raises:
         ConfigError: One source sets two of them, a file is invalid, or only one of `key_file` and `allow` is set.
     """
     for source in sources:
-        said = [name for name in PROTECTION if values[name] and origins[name] == source.origin(name)]
-        if len(said) > 1:
-            told = " and ".join(f"{name} ({source.origin(name)})" for name in said)
-            raise ConfigError(f"{told} are both set: keep one of them")
-        if said:
-            for name in PROTECTION:
-                if name != said[0]:
+        configured = [name for name in SECURITY_SETTINGS if values[name] and origins[name] == source.origin(name)]
+        if len(configured) > 1:
+            conflict = " and ".join(f"{name} ({source.origin(name)})" for name in configured)
+            raise ConfigError(f"{conflict} are both set: keep one of them")
+        if configured:
+            for name in SECURITY_SETTINGS:
+                if name != configured[0]:
                     values[name] = False if name == "insecure" else None
-                    origins[name] = f"not used: {said[0]} is set"
+                    origins[name] = f"not used: {configured[0]} is set"
             break
     if values["secret_file"] is not None:
         values["secret"] = read_secret_file(values["secret_file"])
@@ -364,7 +372,7 @@ def _choose_protection(values: dict[str, Any], origins: dict[str, str], sources:
         )
 
 
-def _refuse_open_door(settings: Settings) -> None:
+def _require_secret_for_remote_access(settings: Settings) -> None:
     """Raise `ConfigError` if other hosts can reach a node that has no secret, no key and no `insecure` flag."""
     if settings.insecure or settings.secret is not None or settings.identity is not None:
         return
@@ -379,7 +387,7 @@ def _refuse_open_door(settings: Settings) -> None:
             )
 
 
-def _refuse_unknown_port(settings: Settings) -> None:
+def _check_advertised_port(settings: Settings) -> None:
     """Raise `ConfigError` if `advertise` has a fixed port but `bind` has none, as nothing could forward to it."""
     _, port = parse_endpoint(settings.bind) or ("", 0)
     _, advertised = parse_endpoint(settings.advertise or "") or ("", 0)
@@ -394,7 +402,7 @@ def _refuse_unknown_port(settings: Settings) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
+class _SettingsSource:
     """The raw settings from one source.
 
     Attributes:
@@ -409,53 +417,57 @@ class _Source:
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _ProjectConfig:
     """A project, with the name and the settings from its configuration file."""
 
-    it: Project
+    project: Project
     title: str | None
-    source: _Source
+    source: _SettingsSource
 
 
-def _arguments(given: Mapping[str, object]) -> _Source:
-    _refuse_unknown(given, READERS, "argument")
-    return _Source(
-        {name: value for name, value in given.items() if value is not None}, lambda _: "argument", Path.cwd()
+def _arguments(arguments: Mapping[str, object]) -> _SettingsSource:
+    _reject_unknown(arguments, VALIDATORS, "argument")
+    return _SettingsSource(
+        {name: value for name, value in arguments.items() if value is not None}, lambda _: "argument", Path.cwd()
     )
 
 
-def _environment() -> _Source:
-    found = {
+def _environment() -> _SettingsSource:
+    variables = {
         name: text for name, text in os.environ.items() if name.startswith(PREFIX) and not is_service_link(name, text)
     }
-    _refuse_unknown(found, [*(PREFIX + name.upper() for name in READERS), *WEB_VARIABLES], "environment variable")
+    _reject_unknown(
+        variables, [*(PREFIX + name.upper() for name in VALIDATORS), *WEB_VARIABLES], "environment variable"
+    )
     values: dict[str, object] = {}
-    for variable, text in found.items():
+    for variable, text in variables.items():
         name = variable.removeprefix(PREFIX).lower()
         if text and variable not in WEB_VARIABLES:
-            values[name] = FROM_TEXT.get(READERS[name], str)(text)
-    return _Source(values, lambda name: PREFIX + name.upper(), Path.cwd())
+            values[name] = ENV_PARSERS.get(VALIDATORS[name], str)(text)
+    return _SettingsSource(values, lambda name: PREFIX + name.upper(), Path.cwd())
 
 
-def _read_project() -> _Found:
+def _read_project() -> _ProjectConfig:
     """Find the project and read its configuration file."""
     project = find_project()
-    pyproject, own = (project.folder / name for name in PROJECT_FILES)
-    told = _read_toml(pyproject)
-    title = _table(told, "project", pyproject).get("name")
-    table = _table(_table(told, "tool", pyproject), "zhero", pyproject)
+    pyproject, zhero_toml = (project.folder / name for name in PROJECT_FILES)
+    document = _read_toml(pyproject)
+    title = _table(document, "project", pyproject).get("name")
+    table = _table(_table(document, "tool", pyproject), "zhero", pyproject)
     origin = f"[tool.zhero] in {pyproject}"
-    if os.path.isfile(own):
+    if os.path.isfile(zhero_toml):
         if table:
-            raise ConfigError(f"there are settings both in {origin} and in {own}: keep one of the two")
-        table, origin = _read_toml(own), str(own)
-    _refuse_unknown(table, READERS, "setting", f" ({origin})")
+            raise ConfigError(f"there are settings both in {origin} and in {zhero_toml}: keep one of the two")
+        table, origin = _read_toml(zhero_toml), str(zhero_toml)
+    _reject_unknown(table, VALIDATORS, "setting", f" ({origin})")
     if "secret" in table:
         raise ConfigError(f"secret must not be in {origin}, which others can read: use ZHERO_SECRET or secret_file")
     # Tests must not join the application that runs on the same machine, or use its journal.
     if is_test():
-        table = {name: value for name, value in table.items() if name not in OF_THE_APPLICATION}
-    return _Found(project, title if isinstance(title, str) else None, _Source(table, lambda _: origin, project.folder))
+        table = {name: value for name, value in table.items() if name not in DEPLOYMENT_SETTINGS}
+    return _ProjectConfig(
+        project, title if isinstance(title, str) else None, _SettingsSource(table, lambda _: origin, project.folder)
+    )
 
 
 def _read_toml(file: Path) -> dict[str, Any]:
@@ -470,17 +482,17 @@ def _read_toml(file: Path) -> dict[str, Any]:
         raise ConfigError(f"cannot read settings from {file}: {error}") from error
 
 
-def _table(of: dict[str, Any], key: str, file: Path) -> dict[str, Any]:
-    found = of.get(key, {})
-    if not isinstance(found, dict):
+def _table(parent: dict[str, Any], key: str, file: Path) -> dict[str, Any]:
+    table = parent.get(key, {})
+    if not isinstance(table, dict):
         raise ConfigError(f"{key} in {file} must be a table")
-    return cast("dict[str, Any]", found)
+    return cast("dict[str, Any]", table)
 
 
-def _refuse_unknown(found: Iterable[str], known: Iterable[str], what: str, where: str = "") -> None:
+def _reject_unknown(names: Iterable[str], known: Iterable[str], noun: str, location: str = "") -> None:
     known = list(known)
-    for name in found:
+    for name in names:
         if name not in known:
-            near = closest_match(name, known)
-            hint = f"did you mean {near}?" if near else f"valid names are {', '.join(known)}"
-            raise ConfigError(f"unknown {what} {name}{where}: {hint}")
+            suggestion = closest_match(name, known)
+            hint = f"did you mean {suggestion}?" if suggestion else f"valid names are {', '.join(known)}"
+            raise ConfigError(f"unknown {noun} {name}{location}: {hint}")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, PROFILES
-from .fields import DURABILITIES, PARTITIONS, READERS, STUCK_AFTER_S
+from .fields import DURABILITIES, PARTITIONS, STUCK_AFTER_BOUNDS_S, VALIDATORS
 from .resolve import Settings
 
 _CHOICES: Mapping[str, tuple[str, ...]] = {
@@ -19,46 +19,52 @@ _CHOICES: Mapping[str, tuple[str, ...]] = {
     "partition": PARTITIONS,
     "durability": DURABILITIES,
 }
-_TEXT: dict[str, Any] = {"type": "string"}
-_TEXTS: dict[str, Any] = {"anyOf": [_TEXT, {"type": "array", "items": _TEXT}]}
+_STRING: dict[str, Any] = {"type": "string"}
+_STRING_OR_LIST: dict[str, Any] = {"anyOf": [_STRING, {"type": "array", "items": _STRING}]}
 _TYPES: Mapping[object, dict[str, Any]] = {
     bool: {"type": "boolean"},
     int: {"type": "integer"},
     float: {"type": "number"},
-    str: _TEXT,
-    Path: _TEXT,
+    str: _STRING,
+    Path: _STRING,
 }
 
 
 def schema() -> dict[str, Any]:
     """Return the JSON schema as a dict."""
-    hints, told = get_type_hints(Settings), _descriptions()
+    hints, descriptions = get_type_hints(Settings), _descriptions()
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "zhero",
         "description": "Settings of a node: zhero.toml, or [tool.zhero] in pyproject.toml",
         "type": "object",
-        "properties": {name: {**_type_of(name, hints[name]), "description": told.get(name, "")} for name in READERS},
+        "properties": {
+            name: {**_schema_for(name, hints[name]), "description": descriptions.get(name, "")} for name in VALIDATORS
+        },
         "additionalProperties": False,
     }
 
 
-def _type_of(name: str, hint: Any) -> dict[str, Any]:
-    kind = next((it for it in get_args(hint) if it is not type(None)), hint) if type(None) in get_args(hint) else hint
-    found = dict(_TYPES.get(kind, _TEXTS))  # All other settings are lists, and accept a single string too.
+def _schema_for(name: str, hint: Any) -> dict[str, Any]:
+    value_type = (
+        next((arg for arg in get_args(hint) if arg is not type(None)), hint) if type(None) in get_args(hint) else hint
+    )
+    result = dict(
+        _TYPES.get(value_type, _STRING_OR_LIST)
+    )  # All other settings are lists, and accept a single string too.
     if name in _CHOICES:
-        found["enum"] = list(_CHOICES[name])
+        result["enum"] = list(_CHOICES[name])
     if name == "cluster":
-        found["pattern"] = f"^{CLUSTER_PATTERN}$"
-    if kind in (int, float):
-        found["minimum"], found["maximum"] = BOUNDS.get(name, STUCK_AFTER_S)
-    return found
+        result["pattern"] = f"^{CLUSTER_PATTERN}$"
+    if value_type in (int, float):
+        result["minimum"], result["maximum"] = BOUNDS.get(name, STUCK_AFTER_BOUNDS_S)
+    return result
 
 
 def _descriptions() -> dict[str, str]:
     """Return the description of each setting from the docstring of `Settings`. Under `python -OO` there are none."""
     _, _, attributes = (Settings.__doc__ or "").partition("Attributes:\n")
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for name, text in re.findall(r"^ {8}(\w+): (.*(?:\n {12}.*)*)", attributes, re.M):
-        found[name] = " ".join(text.split())
-    return found
+        descriptions[name] = " ".join(text.split())
+    return descriptions

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from zhero.cli.main import main
-from zhero.settings.fields import READERS
+from zhero.settings.fields import VALIDATORS
 
 Capture = pytest.CaptureFixture[str]
 
@@ -30,7 +30,7 @@ def test_config_schema_describes_every_setting(capsys: Capture) -> None:
     assert main(["config", "--schema"]) == 0
     found = json.loads(capsys.readouterr().out)
     properties = found["properties"]
-    assert [*properties] == [*READERS]
+    assert [*properties] == [*VALIDATORS]
     assert all(it["description"] for it in properties.values())
     assert (properties["workers"]["type"], properties["workers"]["minimum"]) == ("integer", 0)
     assert properties["durability"]["enum"] == ["memory", "process", "power"]

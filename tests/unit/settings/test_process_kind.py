@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zhero.settings import process_kind
-from zhero.settings.process_kind import RELOADER, is_reloader, is_test, until_reloader
+from zhero.settings.process_kind import WERKZEUG_RELOADER_MODULE, is_reloader, is_test, wait_for_reloader
 from zhero.settings.resolve import resolve
 
 
@@ -66,7 +66,7 @@ def test_reloader_is_isolated_despite_explicit_settings(tmp_path: Path, monkeypa
     alone = resolve(**said)
     assert alone.cluster not in ("shop", resolve(cluster="blog").cluster)
     assert (alone.bind, alone.advertise, alone.join) == ("tcp://127.0.0.1:0", None, ())
-    assert (alone.data_dir, alone.durability, alone.takes_a_slot) == (None, "memory", False)
+    assert (alone.data_dir, alone.durability, alone.uses_journal_slot) == (None, "memory", False)
     assert alone.workers == 0
     assert "debug reloader" in alone.origins["cluster"]
 
@@ -83,19 +83,19 @@ def test_unittest_and_django_test_runners_are_detected(command: tuple[str, ...],
 
 def test_process_becomes_a_reloader_when_werkzeug_reloader_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["app.py"])
-    monkeypatch.delitem(sys.modules, RELOADER, raising=False)
+    monkeypatch.delitem(sys.modules, WERKZEUG_RELOADER_MODULE, raising=False)
     monkeypatch.delitem(sys.modules, "werkzeug", raising=False)
-    assert not asyncio.run(until_reloader())
+    assert not asyncio.run(wait_for_reloader())
     monkeypatch.setitem(sys.modules, "werkzeug", sys)
-    monkeypatch.setattr(process_kind, "BECOMES_S", 0.0)
-    assert not asyncio.run(until_reloader())
-    monkeypatch.setattr(process_kind, "BECOMES_S", 60.0)
-    monkeypatch.setitem(sys.modules, RELOADER, sys)
+    monkeypatch.setattr(process_kind, "RELOADER_WAIT_S", 0.0)
+    assert not asyncio.run(wait_for_reloader())
+    monkeypatch.setattr(process_kind, "RELOADER_WAIT_S", 60.0)
+    monkeypatch.setitem(sys.modules, WERKZEUG_RELOADER_MODULE, sys)
     assert is_reloader()
-    assert asyncio.run(until_reloader())
+    assert asyncio.run(wait_for_reloader())
     monkeypatch.setenv("WERKZEUG_RUN_MAIN", "true")
     assert not is_reloader()
-    assert not asyncio.run(until_reloader())
+    assert not asyncio.run(wait_for_reloader())
 
 
 @pytest.mark.parametrize("command", ["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"])
