@@ -44,9 +44,9 @@ from zhero.core.limits import PROFILES, Profile
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.values import Incarnation, NodeId
-from zhero.sim.judges.members import disagreement
-from zhero.sim.scene import Scene
-from zhero.sim.world import World
+from zhero.sim.judges.members import find_disagreement
+from zhero.sim.scene import Scenario
+from zhero.sim.world import Simulation
 
 from .measure import Plan, Report, Wrong, chosen, column, parser, run
 
@@ -343,18 +343,20 @@ async def measure_chatter(plan: Plan, profile: str, nodes: int, looks: int, repo
 
 def one_view(nodes: int, seed: int, profile: str, report: Report) -> tuple[float, float]:
     """Return the virtual milliseconds and CPU seconds until the simulated nodes agree on the member list."""
-    scene = Scene(nodes=nodes, hosts=nodes, profile=profile, seeds="first", idle=True)
+    scene = Scenario(nodes=nodes, hosts=nodes, profile=profile, seeds="first", idle=True)
     gc.collect()
     gc.disable()  # A simulation only grows until it ends, so collection would waste time.
     try:
         began_s = time.process_time()
-        world = World(seed, loaded=False, scene=scene)
+        world = Simulation(seed, generates_load=False, scenario=scene)
         world.start()
-        world.run_until(VIRTUAL_MAX_US, lambda: len(world.living) == nodes and not disagreement(world.living))
+        world.run_until(
+            VIRTUAL_MAX_US, lambda: len(world.live_nodes) == nodes and not find_disagreement(world.live_nodes)
+        )
         taken_s = time.process_time() - began_s
     finally:
         gc.enable()
-    report.count(f"converged, {nodes} simulated nodes", 1, not disagreement(world.living))
+    report.count(f"converged, {nodes} simulated nodes", 1, not find_disagreement(world.live_nodes))
     return world.now_us / 1e3, taken_s
 
 

@@ -202,7 +202,7 @@ class Node:
         return self._done(self.engine.handle_cannot_stop(job, self.now_ms))
 
     def give_up(self, ref: int) -> None:
-        self.engine.give_up(ref)
+        self.engine.abandon_call(ref)
         self.engine.check()
 
     def tick(self, span_ms: int = 0) -> list[Effect]:
@@ -479,7 +479,7 @@ class Conversation:
         command = " ".join(words)
         who = next(asker for asker, asked in self._asked.items() if asked.rpartition(": ")[2] == command)
         if isinstance(who, int):
-            self.node.give_up(who)
+            self.node.abandon_call(who)
         else:
             assert isinstance(who, tuple)
             self.node.say(self._client, AbandonRequest(who[1]))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from zhero.sim.scene import Scene
-from zhero.sim.surroundings.wires import Weather
-from zhero.sim.workload import More
+from zhero.sim.scene import Scenario
+from zhero.sim.surroundings.wires import NetworkQuality
+from zhero.sim.workload import Feature
 
-ALONE = Scene(faults={"pause": 6_000, "block": 10_000})
+ALONE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""
-ROUGH = Scene(
+ROUGH = Scenario(
     nodes=4,
     hosts=2,
     profile="fast",
@@ -25,30 +25,39 @@ ROUGH = Scene(
 STILL = replace(ROUGH, faults={"pause": 1_200})
 """An idle cluster whose only faults are frequent pauses."""
 COMING = replace(
-    ROUGH, nodes=6, hosts=6, returns=1.0, faults={"leave": 1_500, "cut": 1_000, "one-way cut": 1_000, "loss": 800}
+    ROUGH,
+    nodes=6,
+    hosts=6,
+    restart_probability=1.0,
+    faults={"leave": 1_500, "cut": 1_000, "one-way cut": 1_000, "loss": 800},
 )
 """Members leave and return while routes are cut, so that member lists differ for a long time."""
 ASKING = replace(ROUGH, idle=False)
-HARD = Scene(
+HARD = Scenario(
     nodes=4,
     hosts=2,
     profile="fast",
-    later=1,
+    late_nodes=1,
     drift_ppm=100,
-    returns=0.9,
+    restart_probability=0.9,
     faults={
         **{"crash": 5_000, "leave": 9_000, "pause": 6_000, "freeze": 15_000},
         **{"cut": 6_000, "split": 6_000, "bridge": 12_000, "loss": 4_000},
     },
 )
 """A busy cluster with most kinds of process and network faults."""
-CALM = Scene(nodes=3, hosts=3, profile="fast", calm=True, faults={"leave": 12_000, "block": 9_000, "loss": 4_000})
-DEATHS = Scene(nodes=3, hosts=3, profile="fast", faults={"crash": 10_000}, returns=1.0)
+CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True, faults={"leave": 12_000, "block": 9_000, "loss": 4_000})
+DEATHS = Scenario(nodes=3, hosts=3, profile="fast", faults={"crash": 10_000}, restart_probability=1.0)
 """Rare crashes, long after startup. The cluster must survive each one, and none exempts a later violation."""
-FAR = replace(DEATHS, weather=Weather((100_000, 300_000), 0.0))
+FAR = replace(DEATHS, network_quality=NetworkQuality((100_000, 300_000), 0.0))
 """Rare crashes on a slow network, where a dying node loses whatever it confirmed before replicating it."""
-LATE = Scene(
-    nodes=4, hosts=4, profile="fast", calm=True, faults={"block": 1_500}, weather=Weather((20_000, 100_000), 0.1)
+LATE = Scenario(
+    nodes=4,
+    hosts=4,
+    profile="fast",
+    calm=True,
+    faults={"block": 1_500},
+    network_quality=NetworkQuality((20_000, 100_000), 0.1),
 )
 """Every event loop is blocked repeatedly, with no other fault."""
 
@@ -76,5 +85,5 @@ SCENES = {
     "limited": LIMITED,
     "flowing": FLOWING,
 }
-MORE: dict[str, tuple[More, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
+MORE: dict[str, tuple[Feature, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
 """The optional features that each scenario enables."""

@@ -37,8 +37,8 @@ def main(what: str, scene: str, first: int, last: int) -> None:
         METHODS[what](pytest.MonkeyPatch())
     # Import zhero only now, because a line mutation cannot change a module that is already imported.
     from zhero.errors import Bug
-    from zhero.sim.story import BrokenPromise
-    from zhero.sim.world import World
+    from zhero.sim.story import InvariantViolation
+    from zhero.sim.world import Simulation
 
     from .scenes import MORE, SCENES
 
@@ -46,8 +46,8 @@ def main(what: str, scene: str, first: int, last: int) -> None:
     for seed in range(first, last):
         gc.disable()  # a simulation keeps almost every object until it ends
         try:
-            World(seed, scene=SCENES[scene], more=MORE.get(scene, ())).run()
-        except (BrokenPromise, Bug) as broken:
+            Simulation(seed, scenario=SCENES[scene], features=MORE.get(scene, ())).run()
+        except (InvariantViolation, Bug) as broken:
             refuse_misfit(broken)
             found = {"seed": seed, "violation": str(broken).strip().splitlines()[0]}
             break

@@ -25,13 +25,13 @@ from zhero.core.schema.requests import (
     StopTask,
 )
 from zhero.core.schema.values import JobId, keyed_id
-from zhero.sim.scene import Scene
-from zhero.sim.story import BrokenPromise
-from zhero.sim.workload import KINDS, PERIODIC
-from zhero.sim.world import World
+from zhero.sim.scene import Scenario
+from zhero.sim.story import InvariantViolation
+from zhero.sim.workload import ENQUEUED_TASKS, PERIODIC_TASKS
+from zhero.sim.world import Simulation
 
-CALLED = [kind.spec.name for kind in KINDS]
-ROUNDS = [kind.spec.name for kind in PERIODIC]
+CALLED = [kind.spec.name for kind in ENQUEUED_TASKS]
+ROUNDS = [kind.spec.name for kind in PERIODIC_TASKS]
 PARAMS = [b"\x80", b"\x81\xa1n\x01", b"\x81\xa1n\xd9\x20" + b"x" * 32]
 SPANS_MS = st.sampled_from([0, 1, 7, 100, 1500, 10_000])
 
@@ -43,21 +43,21 @@ class AnyWorld(RuleBasedStateMachine):
 
     @initialize(seed=st.integers(0, 10))
     def begin(self, seed: int) -> None:
-        self.simulation = World(seed, loaded=False)
+        self.simulation = Simulation(seed, generates_load=False)
         self.do(self.simulation.start)
 
     def do(self, act: Any) -> None:
         """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
             act()
-        except BrokenPromise as broken:
-            broken.tell(self.simulation.story)
+        except InvariantViolation as broken:
+            broken.attach_trace(self.simulation.trace)
             raise
 
     def ask(self, call: Call) -> Any:
         ref: list[int] = []
-        self.do(lambda: ref.append(self.simulation.local.ask(call)))
-        return self.simulation.local.answers.get(ref[0])
+        self.do(lambda: ref.append(self.simulation.local_caller.call(call)))
+        return self.simulation.local_caller.answers.get(ref[0])
 
     def pass_time(self, span_ms: int) -> None:
         self.do(lambda: self.simulation.run_until(self.simulation.now_us + span_ms * 1000))
@@ -71,7 +71,7 @@ class AnyWorld(RuleBasedStateMachine):
         params=st.sampled_from(PARAMS),
     )
     def enqueue(self, task: str, count: int, delay_ms: int, priority: int | None, params: bytes) -> Any:
-        ids = self.simulation.local.ids()
+        ids = self.simulation.local_caller.ids()
         jobs = [(ids.take(), params) for _ in range(count)]
         answer = self.ask(Enqueue(task, jobs, priority, None, delay_ms))
         return multiple(*answer.jobs[:2]) if isinstance(answer, Accepted) else multiple()
@@ -97,23 +97,23 @@ class AnyWorld(RuleBasedStateMachine):
 
     @rule(task=st.sampled_from(ROUNDS), delay_ms=SPANS_MS)
     def schedule(self, task: str, delay_ms: int) -> None:
-        self.ask(Enqueue(task, [(self.simulation.local.ids().take(), PARAMS[0])], delay_ms=delay_ms))
+        self.ask(Enqueue(task, [(self.simulation.local_caller.ids().take(), PARAMS[0])], delay_ms=delay_ms))
 
     @rule(which=st.integers(0, 30))
     def cancel_the_round_to_come(self, which: int) -> None:
-        rounds = self.simulation.node.plans.next_rounds()
+        rounds = self.simulation.node.plans.next_occurrences()
         if rounds:
             self.ask(CancelJob(rounds[which % len(rounds)][1]))
 
     @rule()
     def reload(self) -> None:
-        self.do(lambda: self.simulation.node.define(self.simulation.workload.reload()))
+        self.do(lambda: self.simulation.node.define(self.simulation.workload.draw_reloaded_specs()))
 
     @rule(slots=st.integers(0, 3))
     def resize(self, slots: int) -> None:
         self.do(lambda: self.simulation.node.executor.resize(slots))
 
-    @precondition(lambda self: not self.simulation.node.is_stopped)
+    @precondition(lambda self: not self.simulation.node.is_paused)
     @rule(span_ms=st.sampled_from([10, 3000, 60_000]))
     def pause(self, span_ms: int) -> None:
         self.simulation.node.loop.pause(span_ms)
@@ -124,7 +124,7 @@ class AnyWorld(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if hasattr(self, "simulation"):
-            self.do(self.simulation.settle)
+            self.do(self.simulation.check_liveness)
 
 
 PLACES = st.integers(0, 2)
@@ -142,7 +142,9 @@ class AnyCluster(RuleBasedStateMachine):
         seed=st.integers(0, 10), knows=st.sampled_from(["all", "first"]), profile=st.sampled_from(["lan", "fast"])
     )
     def begin(self, seed: int, knows: Any, profile: str) -> None:
-        self.simulation = World(seed, loaded=False, scene=Scene(nodes=3, hosts=3, seeds=knows, profile=profile))
+        self.simulation = Simulation(
+            seed, generates_load=False, scenario=Scenario(nodes=3, hosts=3, seeds=knows, profile=profile)
+        )
         self.do(self.simulation.start)
         self.let_time_pass(1500)
 
@@ -150,12 +152,12 @@ class AnyCluster(RuleBasedStateMachine):
         """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
             act()
-        except BrokenPromise as broken:
-            broken.tell(self.simulation.story)
+        except InvariantViolation as broken:
+            broken.attach_trace(self.simulation.trace)
             raise
 
     def on_living(self, which: int, act: Any) -> None:
-        node = self.simulation.places[which].living
+        node = self.simulation.addresses[which].live_node
         if node is not None:
             self.do(lambda: act(node))
 
@@ -165,14 +167,14 @@ class AnyCluster(RuleBasedStateMachine):
 
     @rule(which=PLACES)
     def restart(self, which: int) -> None:
-        if self.simulation.places[which].living is None:
-            self.do(lambda: self.simulation.start_at(self.simulation.places[which]))
+        if self.simulation.addresses[which].live_node is None:
+            self.do(lambda: self.simulation.start_at(self.simulation.addresses[which]))
 
     @rule(which=PLACES)
     def leave(self, which: int) -> None:
-        place = self.simulation.places[which]
-        if place.living is not None and place.local is not None:
-            ask = place.local.ask
+        place = self.simulation.addresses[which]
+        if place.live_node is not None and place.local_caller is not None:
+            ask = place.local_caller.call
             self.do(lambda: ask(Leave(0)))
 
     @rule(which=PLACES, span_ms=st.sampled_from([100, 3000, 20_000]))
@@ -186,25 +188,29 @@ class AnyCluster(RuleBasedStateMachine):
     @rule(one=PLACES, other=PLACES)
     def cut_one_way(self, one: int, other: int) -> None:
         if one != other:
-            self.simulation.ways.cut(self.simulation.places[one].name, self.simulation.places[other].name)
+            self.simulation.routes.cut(self.simulation.addresses[one].name, self.simulation.addresses[other].name)
 
     @rule(one=PLACES, other=PLACES)
     def heal(self, one: int, other: int) -> None:
-        self.do(lambda: self.simulation.ways.heal(self.simulation.places[one].name, self.simulation.places[other].name))
+        self.do(
+            lambda: self.simulation.routes.heal(
+                self.simulation.addresses[one].name, self.simulation.addresses[other].name
+            )
+        )
 
     @rule(one=PLACES, other=PLACES)
     def lose_connections(self, one: int, other: int) -> None:
         if one != other:
             self.do(
-                lambda: self.simulation.network.lose(
-                    self.simulation.places[one].name, self.simulation.places[other].name
+                lambda: self.simulation.network.break_connections(
+                    self.simulation.addresses[one].name, self.simulation.addresses[other].name
                 )
             )
 
     def ask(self, which: int, call: Call) -> None:
-        place = self.simulation.places[which]
-        if place.living is not None and place.local is not None:
-            ask = place.local.ask
+        place = self.simulation.addresses[which]
+        if place.live_node is not None and place.local_caller is not None:
+            ask = place.local_caller.call
             self.do(lambda: ask(call))
 
     @rule(
@@ -216,8 +222,8 @@ class AnyCluster(RuleBasedStateMachine):
         params=st.sampled_from(PARAMS),
     )
     def enqueue(self, which: int, task: str, count: int, delay_ms: int, params: bytes) -> Any:
-        local = self.simulation.places[which].local
-        if local is None or self.simulation.places[which].living is None:
+        local = self.simulation.addresses[which].local_caller
+        if local is None or self.simulation.addresses[which].live_node is None:
             return multiple()
         jobs = [(local.ids().take(), params) for _ in range(count)]
         self.ask(which, Enqueue(task, jobs, delay_ms=delay_ms))
@@ -251,7 +257,7 @@ class AnyCluster(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if hasattr(self, "simulation"):
-            self.do(self.simulation.settle)
+            self.do(self.simulation.check_liveness)
 
 
 def _thorough(examples: int, steps: int, *, shrinks: bool) -> settings:

@@ -9,39 +9,39 @@ import pytest
 from zhero.core.membership.roster import MemberList
 from zhero.core.schema.entries import DoubtCleared
 from zhero.core.schema.values import TaskSpec
-from zhero.sim.scene import Scene
-from zhero.sim.story import BrokenPromise
-from zhero.sim.workload import PERIODIC, Kind
-from zhero.sim.world import World
+from zhero.sim.scene import Scenario
+from zhero.sim.story import InvariantViolation
+from zhero.sim.workload import PERIODIC_TASKS, SimTask
+from zhero.sim.world import Simulation
 
 KINDS = (
-    Kind(TaskSpec("once", once=True), run_ms=(0, 500)),
-    Kind(TaskSpec("pay", once=True, result_ttl_ms=60_000), run_ms=(50, 1500)),
-    Kind(TaskSpec("mail", once=True, priority=5), run_ms=(0, 50)),
-    Kind(TaskSpec("quick"), run_ms=(0, 50)),
-    PERIODIC[0],
+    SimTask(TaskSpec("once", once=True), run_ms=(0, 500)),
+    SimTask(TaskSpec("pay", once=True, result_ttl_ms=60_000), run_ms=(50, 1500)),
+    SimTask(TaskSpec("mail", once=True, priority=5), run_ms=(0, 50)),
+    SimTask(TaskSpec("quick"), run_ms=(0, 50)),
+    PERIODIC_TASKS[0],
 )
-SPLIT = Scene(nodes=5, hosts=5, profile="fast", faults={"split": 7_000})
-ROUGH = Scene(
+SPLIT = Scenario(nodes=5, hosts=5, profile="fast", faults={"split": 7_000})
+ROUGH = Scenario(
     nodes=4,
     hosts=4,
     profile="fast",
     faults={"crash": 9_000, "split": 9_000, "pause": 6_000, "freeze": 10_000, "block": 7_000, "leave": 12_000},
 )
-LATE = Scene(nodes=4, hosts=4, profile="fast", calm=True, faults={"block": 1_500})
+LATE = Scenario(nodes=4, hosts=4, profile="fast", calm=True, faults={"block": 1_500})
 
 
-def world(seed: int, scene: Scene) -> World:
-    it = World(seed, scene=scene, kinds=KINDS)
+def world(seed: int, scene: Scenario) -> Simulation:
+    it = Simulation(seed, scenario=scene, sim_tasks=KINDS)
     it.run()
     return it
 
 
-def broken(seed: int, scene: Scene) -> str:
+def broken(seed: int, scene: Scenario) -> str:
     """Run one seed and return its violation, or an empty string."""
     try:
         world(seed, scene)
-    except BrokenPromise as it:
+    except InvariantViolation as it:
         return str(it)
     return ""
 
@@ -51,10 +51,10 @@ def broken(seed: int, scene: Scene) -> str:
     [(SPLIT, 4, True), (ROUGH, 0, False), (LATE, 4, True)],
     ids=["split", "rough", "late"],
 )
-def test_at_most_once_job_never_starts_twice(scene: Scene, first: int, cleared: bool) -> None:
+def test_at_most_once_job_never_starts_twice(scene: Scenario, first: int, cleared: bool) -> None:
     seen: Counter[type] = Counter()
     for seed in range(first, first + 40):
-        for step in world(seed, scene).story:
+        for step in world(seed, scene).trace:
             seen.update(type(entry) for _, entry in step.entries)
         if seed >= first + 2 and (seen[DoubtCleared] or not cleared):
             return

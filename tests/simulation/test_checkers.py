@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from zhero.core.jobs.shard import Shard
-from zhero.sim.story import BrokenPromise
-from zhero.sim.world import World
+from zhero.sim.story import InvariantViolation
+from zhero.sim.world import Simulation
 
 from ..mutations.lines import NoLonger
 from ..mutations.methods import BROKEN, MEMBERS_BROKEN, METHODS, scene_of, wrap
@@ -25,8 +25,8 @@ def notices(what: str, seed: int) -> bool:
     with pytest.MonkeyPatch.context() as monkeypatch:
         METHODS[what](monkeypatch)
         try:
-            World(seed, scene=SCENES[scene_of(what)]).run()
-        except BrokenPromise as broken:
+            Simulation(seed, scenario=SCENES[scene_of(what)]).run()
+        except InvariantViolation as broken:
             refuse_misfit(broken)
             return True
     return False
@@ -52,4 +52,4 @@ def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
 
 def test_unmodified_membership_code_passes_under_faults() -> None:
     for seed in range(ROUGH_SEEDS_MAX):
-        World(seed, scene=ROUGH).run()
+        Simulation(seed, scenario=ROUGH).run()

@@ -27,13 +27,13 @@ from zhero.core.schema.requests import (
     Refused,
 )
 from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, JobId, Outcome, Run, RunReport, Status, TaskSpec
-from zhero.sim.processes.executor import Executor
-from zhero.sim.processes.node import Node
-from zhero.sim.scene import Scene
-from zhero.sim.story import BrokenPromise
-from zhero.sim.surroundings.wires import Weather
-from zhero.sim.workload import Kind
-from zhero.sim.world import World
+from zhero.sim.processes.executor import SimExecutor
+from zhero.sim.processes.node import SimNode
+from zhero.sim.scene import Scenario
+from zhero.sim.story import InvariantViolation
+from zhero.sim.surroundings.wires import NetworkQuality
+from zhero.sim.workload import SimTask
+from zhero.sim.world import Simulation
 
 SEEDS_MAX = 20
 """The number of seeds within which each bug must be detected."""
@@ -41,7 +41,7 @@ SEEDS_MAX = 20
 WHOLE_COUNT = 6
 """The number of seeds that are run without any injected bug."""
 
-CALM = Scene(nodes=3, hosts=3, profile="fast", calm=True)
+CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
 ROUGH = replace(CALM, nodes=4, calm=False, faults={"crash": 6_000})
 
 Break = Callable[[pytest.MonkeyPatch], None]
@@ -157,28 +157,28 @@ def take_another_end(
 # --- bugs in the executor ---------------------------------------------------------------------------------------------
 
 
-def run_twice(submit: Any, executor: Executor, runs: list[Run]) -> None:
+def run_twice(submit: Any, executor: SimExecutor, runs: list[Run]) -> None:
     submit(executor, runs)
     for run in runs:
         if is_chosen(run.job) and run.attempt == 1:
             again = replace(run, job=run.job)
-            executor._later(200_000, lambda again=again: executor.watch(again, None))
+            executor._call_later(200_000, lambda again=again: executor.on_run(again, None))
 
 
-def skip_parts(carry_out: Any, node: Node, effect: Effect) -> None:
-    if isinstance(effect, Start) and node.place == "web-2":
+def skip_parts(carry_out: Any, node: SimNode, effect: Effect) -> None:
+    if isinstance(effect, Start) and node.address == "web-2":
         parts = [run for run in effect.runs if run.header.scope == "all"]
-        node.executor.repeat(
+        node.executor.report_again(
             *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in parts]
         )
         effect = Start([run for run in effect.runs if run.header.scope != "all"])
     carry_out(node, effect)
 
 
-def skip_rounds(carry_out: Any, node: Node, effect: Effect) -> None:
+def skip_rounds(carry_out: Any, node: SimNode, effect: Effect) -> None:
     if isinstance(effect, Start):
         rounds = [run for run in effect.runs if run.number and run.number % 3 == 0]
-        node.executor.repeat(
+        node.executor.report_again(
             *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in rounds]
         )
         effect = Start([run for run in effect.runs if run not in rounds])
@@ -201,60 +201,68 @@ BROKEN: dict[str, tuple[str, Break]] = {
     "a caller gets the wrong result": ("P7", wrap(Outbox, "answer", tell_another_result)),
     "a retry uses the report of another run": ("P2", wrap(Engine, "finished", take_another_end)),
     "reports are dropped": ("P1|P6", wrap(Engine, "finished", drop_reports)),
-    "a job runs twice": ("P2", wrap(Executor, "submit", run_twice)),
-    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(Node, "_carry_out", skip_parts)),
-    "occurrences are skipped": ("P4", wrap(Node, "_carry_out", skip_rounds)),
+    "a job runs twice": ("P2", wrap(SimExecutor, "submit", run_twice)),
+    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_carry_out", skip_parts)),
+    "occurrences are skipped": ("P4", wrap(SimNode, "_carry_out", skip_rounds)),
 }
 
 
 @pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
 @pytest.mark.parametrize("what", BROKEN)
-def test_injected_bug_violates_the_matching_guarantee(what: str, scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_bug_violates_the_matching_guarantee(
+    what: str, scene: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
     promise, patch = BROKEN[what]
     patch(monkeypatch)
     broken = next(filter(None, (what_breaks(seed, scene) for seed in range(SEEDS_MAX))), "")
     assert re.match(promise, broken), broken or f"{SEEDS_MAX} seeds did not detect the bug"
 
 
-def what_breaks(seed: int, scene: Scene) -> str:
+def what_breaks(seed: int, scene: Scenario) -> str:
     """Run one seed and return its violation with the trace, or an empty string."""
     try:
-        World(seed, scene=scene).run()
-    except BrokenPromise as broken:
+        Simulation(seed, scenario=scene).run()
+    except InvariantViolation as broken:
         return str(broken)
     return ""
 
 
 def test_occurrence_may_repeat_when_its_unreplicated_primary_dies() -> None:
     """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
-    far = replace(ROUGH, nodes=3, faults={"crash": 5_000}, returns=1.0, weather=Weather((100_000, 300_000), 0.0))
+    far = replace(
+        ROUGH,
+        nodes=3,
+        faults={"crash": 5_000},
+        restart_probability=1.0,
+        network_quality=NetworkQuality((100_000, 300_000), 0.0),
+    )
     kinds = [
-        Kind(TaskSpec("flaky"), (1, 300), (("done", 1), ("raise", 3)), retries=30, backoff_ms=(1, 1)),
-        Kind(TaskSpec("quick")),
-        Kind(TaskSpec("tick", frequency_ms=1000), (0, 400)),
+        SimTask(TaskSpec("flaky"), (1, 300), (("done", 1), ("raise", 3)), retries=30, backoff_ms=(1, 1)),
+        SimTask(TaskSpec("quick")),
+        SimTask(TaskSpec("tick", frequency_ms=1000), (0, 400)),
     ]
-    world = World(2, scene=far, kinds=kinds)
+    world = Simulation(2, scenario=far, sim_tasks=kinds)
     assert world.options.limits.backups == 0
     world.run()
 
 
 @pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
-def test_correct_cluster_passes_the_checkers(scene: Scene) -> None:
+def test_correct_cluster_passes_the_checkers(scene: Scenario) -> None:
     for seed in range(WHOLE_COUNT):
-        World(seed, scene=scene).run()
+        Simulation(seed, scenario=scene).run()
 
 
 def test_loss_is_exempt_if_primary_dies_right_after_joining() -> None:
-    world = World(0, loaded=False, scene=Scene(nodes=2, hosts=2))
-    for place in world.places:
+    world = Simulation(0, generates_load=False, scenario=Scenario(nodes=2, hosts=2))
+    for place in world.addresses:
         place.seeds = []
     world.start()
     world.run_until(20_000_000)  # each works alone
-    one, other = world.living
-    assert world.outside is not None
-    troubles = world.outside.troubles
-    one.seeds([world.places[1].endpoint])
-    world.run_until(40_000_000, lambda: troubles.met_us(one, other) <= world.now_us)
-    assert [len(node.engine.members(node.clock.ms())) for node in world.living] == [2, 2]
-    one.end(killed=True)
+    one, other = world.live_nodes
+    assert world.cluster_checker is not None
+    troubles = world.cluster_checker.fault_history
+    one.seeds([world.addresses[1].endpoint])
+    world.run_until(40_000_000, lambda: troubles.met_at_us(one, other) <= world.now_us)
+    assert [len(node.engine.members(node.clock.now_ms())) for node in world.live_nodes] == [2, 2]
+    one.exit(killed=True)
     assert troubles.may_be_lost(backups=1, since_us=0)

@@ -8,25 +8,25 @@ from functools import cache
 import pytest
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import Lived, live
+from zhero.sim.seeds import SeedResult, run_seed
 
 SEEDS = range(40)
 
 
 @cache
-def lived(seed: int) -> Lived:
-    return live(seed, more=("cron",))
+def lived(seed: int) -> SeedResult:
+    return run_seed(seed, features=("cron",))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_cron_seed_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).story == ""
+    assert lived(seed).violation == ""
 
 
 def test_seeds_cover_both_run_and_skipped_cron_times() -> None:
     seen: Counter[str] = Counter()
     for seed in SEEDS:
-        seen.update(lived(seed).seen)
+        seen.update(lived(seed).coverage)
     assert seen["cron occurrence"] > 500
     assert seen["cron time skipped"] > 0
 

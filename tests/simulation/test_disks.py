@@ -7,53 +7,53 @@ from functools import cache
 import pytest
 
 from zhero.core.journal.writer import JournalWriter
-from zhero.sim.failed import FAILED
-from zhero.sim.scene import Disks, Scene
-from zhero.sim.seeds import Lived, Summary, live
-from zhero.sim.sometimes import OF_DISKS
-from zhero.sim.story import BrokenPromise
-from zhero.sim.surroundings.disk import Disk
-from zhero.sim.world import World
+from zhero.sim.failed import FAILED_SEEDS
+from zhero.sim.scene import DiskScenario, Scenario
+from zhero.sim.seeds import SeedResult, SeedSummary, run_seed
+from zhero.sim.sometimes import DISK_SITUATIONS
+from zhero.sim.story import InvariantViolation
+from zhero.sim.surroundings.disk import SimDisk
+from zhero.sim.world import Simulation
 
 SEEDS = range(12)
-FIXED = FAILED["all"][:9]
+FIXED = FAILED_SEEDS["all"][:9]
 """Some of the seeds that failed in the past. `make sim` runs all of them."""
 MAJORITY = (100_013, 100_014, 100_019, 100_033)
 """Seeds that use majority mode."""
-BLACKOUTS = Disks(outages={"blackout": 6_000})
+BLACKOUTS = DiskScenario(outages={"blackout": 6_000})
 
 
 @cache
-def lived(seed: int) -> Lived:
-    return live(seed, "all")
+def lived(seed: int) -> SeedResult:
+    return run_seed(seed, "all")
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *FIXED, *MAJORITY])
 def test_seed_with_disks_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).story == ""
+    assert lived(seed).violation == ""
 
 
 def test_seeds_cover_the_disk_situations() -> None:
-    summary = Summary()
+    summary = SeedSummary()
     for seed in (*SEEDS, *FIXED):
         summary.add(lived(seed))
     rare = {"node never restarted", "node stayed down", "only node left and restarted"}
-    assert [what for what in OF_DISKS if not summary.seen[what] and what not in rare] == []
+    assert [what for what in DISK_SITUATIONS if not summary.coverage[what] and what not in rare] == []
 
 
 def test_majority_mode_can_be_combined_with_disks() -> None:
-    worlds = [World(seed, disks="all") for seed in MAJORITY]
+    worlds = [Simulation(seed, disks="all") for seed in MAJORITY]
     assert all(world.options.limits.majority and world.disks is not None for world in worlds)
 
 
 def broken(seeds: range) -> str:
     """Run seeds with blackouts and return the first violation, or an empty string."""
     for seed in seeds:
-        world = World(seed, scene=Scene(nodes=3, hosts=3, profile="fast"), disks=BLACKOUTS)
+        world = Simulation(seed, scenario=Scenario(nodes=3, hosts=3, profile="fast"), disks=BLACKOUTS)
         try:
             world.run()
-        except BrokenPromise as error:
-            return error.what
+        except InvariantViolation as error:
+            return error.message
     return ""
 
 
@@ -74,20 +74,20 @@ def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_failing_disk_loses_no_data_while_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(0, loaded=False, disks=Disks(outages={"failing sync": 1}))
-    place, lose = world.places[0], Disk.lose
+    world = Simulation(0, generates_load=False, disks=DiskScenario(outages={"failing sync": 1}))
+    place, lose = world.addresses[0], SimDisk.lose_unsynced
     assert place.disk is not None
     was_used: list[bool] = []
 
-    def note(disk: Disk, count: int) -> int | None:
-        was_used.append(place.living is not None)
+    def note(disk: SimDisk, count: int) -> int | None:
+        was_used.append(place.live_node is not None)
         return lose(disk, count)
 
-    monkeypatch.setattr(Disk, "lose", note)
+    monkeypatch.setattr(SimDisk, "lose_unsynced", note)
     world.start()
     world.outages.start()
     world.run_until(1_000_000, lambda: place.disk is not None and place.disk.fails)
-    world.node.end(killed=True)  # before it notices the disk failure
+    world.node.exit(killed=True)  # before it notices the disk failure
     world.start_at(place)
     world.run_until(30_000_000, lambda: bool(was_used))
     assert was_used == [False]

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import live
-from zhero.sim.world import Draw
+from zhero.sim.seeds import run_seed
+from zhero.sim.world import DiskMode
 
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
 def test_workflow_seed_violates_no_invariant(seed: int) -> None:
-    lived = live(seed, more=("flows",))
-    assert not lived.story, lived.failure()
+    lived = run_seed(seed, features=("flows",))
+    assert not lived.violation, lived.format_failure()
     assert lived.jobs_count > 100
 
 
@@ -21,6 +21,6 @@ def test_command_line_accepts_the_flows_flag() -> None:
 
 
 @pytest.mark.parametrize(("seed", "disks"), [(91280008, "some"), (91290051, "all"), (91290095, "all")])
-def test_workflows_work_with_limits_cron_and_journals(seed: int, disks: Draw) -> None:
-    lived = live(seed, disks, more=("limits", "flows", "cron"))
-    assert not lived.story, lived.failure()
+def test_workflows_work_with_limits_cron_and_journals(seed: int, disks: DiskMode) -> None:
+    lived = run_seed(seed, disks, features=("limits", "flows", "cron"))
+    assert not lived.violation, lived.format_failure()

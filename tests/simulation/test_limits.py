@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import live
+from zhero.sim.seeds import run_seed
 
 SEEDS = (2, 18, 29, 510, 92530013)
 """All of these seeds except the first failed in the past."""
@@ -14,9 +14,9 @@ SEEDS = (2, 18, 29, 510, 92530013)
 def test_limits_hold_under_faults() -> None:
     seen: Counter[str] = Counter()
     for seed in SEEDS:
-        lived = live(seed, more=("limits",))
-        assert not lived.story, lived.failure()
-        seen.update(lived.seen)
+        lived = run_seed(seed, features=("limits",))
+        assert not lived.violation, lived.format_failure()
+        seen.update(lived.coverage)
     assert seen["limit: all permits taken"]
     assert seen["limit: rate-limited start"]
 

@@ -12,53 +12,53 @@ import pytest
 from zhero.core.dispatch.waiters import Waiters
 from zhero.sim import __main__ as command
 from zhero.sim.__main__ import main
-from zhero.sim.failed import FAILED
-from zhero.sim.judges.members import disagreement
-from zhero.sim.scene import Scene
-from zhero.sim.seeds import Lived, Summary, live, live_all
-from zhero.sim.world import LOAD_SHARED_US, World
+from zhero.sim.failed import FAILED_SEEDS
+from zhero.sim.judges.members import find_disagreement
+from zhero.sim.scene import Scenario
+from zhero.sim.seeds import SeedResult, SeedSummary, run_seed, run_seeds
+from zhero.sim.world import CLUSTER_LOAD_US, Simulation
 
 SEEDS = range(60)
-FIXED = FAILED["none"][:41]
+FIXED = FAILED_SEEDS["none"][:41]
 """Some of the seeds that failed in the past. `make sim` runs all of them."""
 
 
 @cache
-def lived(seed: int) -> Lived:
-    return live(seed, "none")  # test_disks.py covers simulations with disks
+def lived(seed: int) -> SeedResult:
+    return run_seed(seed, "none")  # test_disks.py covers simulations with disks
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *FIXED])
 def test_seed_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).story == ""
+    assert lived(seed).violation == ""
 
 
 @pytest.mark.xfail(reason="a paused node accepts an outdated handoff: see docs/internals/faults.md", strict=True)
 def test_handoff_to_a_paused_node_repeats_no_at_most_once_job() -> None:
-    assert lived(1381).story == ""
+    assert lived(1381).violation == ""
 
 
 def test_seeds_cover_all_common_situations() -> None:
-    summary = Summary()
+    summary = SeedSummary()
     for seed in (*SEEDS, *FIXED):
         summary.add(lived(seed))
-    assert summary.never == []
+    assert summary.missing_coverage == []
 
 
 def test_simulations_run_long_enough_and_create_enough_jobs() -> None:
-    least_s = LOAD_SHARED_US[0] / 1_000_000  # large clusters have the shortest load phase
+    least_s = CLUSTER_LOAD_US[0] / 1_000_000  # large clusters have the shortest load phase
     assert all(lived(seed).virtual_s >= least_s for seed in SEEDS)
-    busy = [lived(seed).jobs_count for seed in SEEDS if not lived(seed).seen["idle"]]
+    busy = [lived(seed).jobs_count for seed in SEEDS if not lived(seed).coverage["idle"]]
     assert min(busy) >= 75  # the minimum occurs when members leave early and one client sends few calls
     assert sum(busy) >= 200 * len(busy)
 
 
 def test_fifty_simultaneous_nodes_agree_within_five_seconds() -> None:
-    world = World(0, loaded=False, scene=Scene(nodes=50, hosts=10))
+    world = Simulation(0, generates_load=False, scenario=Scenario(nodes=50, hosts=10))
     world.start()
     world.run_until(5_000_000)
-    assert len(world.living) == 50
-    assert disagreement(world.living) == ""
+    assert len(world.live_nodes) == 50
+    assert find_disagreement(world.live_nodes) == ""
 
 
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
@@ -77,8 +77,8 @@ def test_trace_does_not_depend_on_the_hash_seed() -> None:
 
 
 def test_process_pool_gives_the_same_results_as_one_process() -> None:
-    several = {other.seed: other for other in live_all(range(2), processes=2, disks="none")}
-    assert all(several[seed].seen == lived(seed).seen for seed in range(2))
+    several = {other.seed: other for other in run_seeds(range(2), processes=2, disks="none")}
+    assert all(several[seed].coverage == lived(seed).coverage for seed in range(2))
 
 
 def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -117,8 +117,8 @@ def test_soak_flag_runs_seeds_until_time_is_up(
 
 
 def test_coverage_gap_fails_a_large_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.sim.seeds.ENOUGH_SEEDS", 1)
-    summary = Summary()
-    summary.add(Lived(seed=1))
-    assert not summary.is_good
-    assert "! never happened: retry" in "\n".join(summary.lines())
+    monkeypatch.setattr("zhero.sim.seeds.COVERAGE_MIN_SEEDS", 1)
+    summary = SeedSummary()
+    summary.add(SeedResult(seed=1))
+    assert not summary.passed
+    assert "! never happened: retry" in "\n".join(summary.format_lines())

@@ -55,7 +55,7 @@ from zhero.core.schema.values import (
     TaskSpec,
     interrupted_report,
 )
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 F = TypeVar("F")
 WRITES_MS = 2
@@ -84,7 +84,7 @@ class Peer:
         node: NodeId | None = None,
         limits: Limits | None = None,
         ahead_ms: int = 0,
-        disk: Disk | None = None,
+        disk: SimDisk | None = None,
         has_elder: bool = False,
     ) -> None:
         number = len(cluster.peers) + 1
@@ -312,7 +312,7 @@ class Cluster:
         *seeds: str,
         slots: int = 4,
         ahead_ms: int = 0,
-        disk: Disk | None = None,
+        disk: SimDisk | None = None,
         has_disk: bool = False,
         node: NodeId | None = None,
         has_elder: bool = False,
@@ -330,7 +330,7 @@ class Cluster:
         endpoints = [f"tcp://{seed}:1" for seed in seeds]
         boot = self.now_ms + len(self.peers)
         if has_disk:
-            disk = Disk(NodeId((len(self.peers) + 1).to_bytes(16)))
+            disk = SimDisk(NodeId((len(self.peers) + 1).to_bytes(16)))
         node = node if disk is None else disk.node
         peer = Peer(
             self,
@@ -347,7 +347,7 @@ class Cluster:
         if visits:
             peer.engine.become_recovery_node()
         if disk is not None:
-            peer.do(partial(peer.engine.restore, disk.take_found()))
+            peer.do(partial(peer.engine.restore, disk.recover()))
         self._run(peer)
         peer.do(partial(peer.engine.set_capacity, slots))
         return peer

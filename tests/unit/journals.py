@@ -13,7 +13,7 @@ from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import SnapshotChunk, StartReplica
 from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, MemberInfo, NodeId, ShardId
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 HEADER = Header("t", result_ttl_ms=3_600_000)
 A, B = Incarnation(NodeId(b"a" * 16), 5, 0), Incarnation(NodeId(b"b" * 16), 5, 0)
@@ -27,9 +27,9 @@ def slice_of(home: Incarnation, first: int, count: int) -> Shard:
     return shard
 
 
-def journal_of(home: Incarnation, own: Shard, copied: Shard) -> Disk:
+def journal_of(home: Incarnation, own: Shard, copied: Shard) -> SimDisk:
     """Return the disk of a node that is the primary of `own` and a backup of `replica`."""
-    disk = Disk(home.node)
+    disk = SimDisk(home.node)
     disk.write(writes_of(home, own, copied))
     disk.boot = home.boot
     return disk

@@ -47,7 +47,7 @@ from zhero.core.schema.values import (
     Status,
     TaskSpec,
 )
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 DAILY = TaskSpec("daily", frequency_ms=240_000)  # An "hour" lasts 10 s here.
 SLOW_MS = 60_000
@@ -395,7 +395,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
     cluster.run(200)
     names = "abc" if together else "a"
     crash(cluster, *names)
-    a.disk.lose(0)
+    a.disk.lose_unsynced(0)
     cluster.begun.clear()
     for name in names:
         back(cluster, name, *"abc".replace(name, ""), works_ms=100)
@@ -465,7 +465,7 @@ class Keeper:
         self.shard = Shard("own", Incarnation(NodeId(b"h" * 16), 1, 0), 1, Limits())
         self.shard.apply(Put(self.header, [(JobId(1), NO_PARAMS)], 1_000))
         self.shard_id = ShardId("own", self.shard.primary, 1)
-        self.disk, self.outbox = Disk(NodeId(b"k" * 16)), Outbox()
+        self.disk, self.outbox = SimDisk(NodeId(b"k" * 16)), Outbox()
         me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
         shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
         self.replicas = Replicas(shards, Limits(), self.outbox)
@@ -501,7 +501,7 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
     cluster = Cluster()
     peer = cluster.start("keeper", disk=it.disk)
     assert peer.told(Recovered) == [Recovered(0, 1)]
-    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
+    (found,) = (shelf for shelf in it.disk.read().segments if shelf.shard_id == it.shard_id)
     rebuilt = Shard("own", it.shard.primary, 1, Limits())
     rebuilt.import_chunk(found.contents)
     for entry in found.entries:
@@ -521,7 +521,7 @@ def test_late_result_replaces_the_live_job_in_a_replica() -> None:
     it.replicas.handle_append_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [done]), 1_000)
     it.journal.flush(None, 1_001)
     it.write()
-    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
+    (found,) = (shelf for shelf in it.disk.read().segments if shelf.shard_id == it.shard_id)
     assert found.contents.jobs == []
     assert [ended.job for ended in found.contents.results] == [1]
     assert found.last_index == 2
@@ -565,7 +565,7 @@ def test_dead_letter_order_survives_a_restart() -> None:
         it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_003)
     it.write()
-    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
+    (found,) = (shelf for shelf in it.disk.read().segments if shelf.shard_id == it.shard_id)
     assert [dead.job for dead in found.contents.dead] == [2, 1]
 
 

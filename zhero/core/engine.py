@@ -270,7 +270,7 @@ class Engine:
         is_urgent = self._scheduler.skipped or (self._pending_work.cluster and self._flows.has_changes)
         return self._defer_processing() if more and not is_urgent else self.process_pending(now_ms)
 
-    def give_up(self, ref: int) -> None:
+    def abandon_call(self, ref: int) -> None:
         """Record that the caller no longer waits for the reply to `ref`. The requested work continues."""
         self._calls.abandon(ref)
 

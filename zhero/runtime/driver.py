@@ -407,7 +407,7 @@ class Driver:
 
     def _abandon(self, ref: int) -> None:
         self.lookups.forget(ref)
-        self._engine.give_up(ref)
+        self._engine.abandon_call(ref)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager that frees the current job's worker slot while it awaits another job."""

@@ -11,14 +11,14 @@ from collections.abc import Iterable
 from dataclasses import fields
 from itertools import chain
 
-from .failed import FAILED
-from .seeds import Lived, Summary, live_all
-from .story import BrokenPromise
-from .workload import More
-from .world import Draw, World
+from .failed import FAILED_SEEDS
+from .seeds import SeedResult, SeedSummary, run_seeds
+from .story import InvariantViolation
+from .workload import Feature
+from .world import DiskMode, Simulation
 
-ROUND_SEEDS = 60
-TELL_EVERY_S = 60.0
+BATCH_SEEDS = 60
+PROGRESS_INTERVAL_S = 60.0
 _SEED_MAX = 10**9
 
 EPILOG = """examples:
@@ -38,11 +38,11 @@ def main(arguments: list[str] | None = None) -> int:
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--seed", type=int, metavar="N", help="replay the simulation with this seed")
-    what.add_argument("--seeds", type=int, metavar="N", help="run N consecutive seeds")
-    what.add_argument("--failed", action="store_true", help="run every seed that has failed in the past")
-    what.add_argument("--soak", action="store_true", help="run new seeds until --minutes have passed")
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--seed", type=int, metavar="N", help="replay the simulation with this seed")
+    mode.add_argument("--seeds", type=int, metavar="N", help="run N consecutive seeds")
+    mode.add_argument("--failed", action="store_true", help="run every seed that has failed in the past")
+    mode.add_argument("--soak", action="store_true", help="run new seeds until --minutes have passed")
     parser.add_argument("--trace", action="store_true", help="with --seed: print every step")
     parser.add_argument(
         "--from", type=int, dest="first", metavar="K", help="first seed (default: 0; random with --soak)"
@@ -54,97 +54,101 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--disks", choices=("some", "all", "none"), default="some", help="which simulations have disks (default: some)"
     )
-    helps: dict[More, str] = {
+    helps: dict[Feature, str] = {
         "cron": "add tasks with cron schedules",
         "limits": "add tasks with concurrency limits and rate limits",
         "flows": "let callers also enqueue workflows",
     }
-    for one, text in helps.items():
-        parser.add_argument(f"--{one}", action="append_const", dest="more", const=one, help=text)
+    for feature, text in helps.items():
+        parser.add_argument(f"--{feature}", action="append_const", dest="more", const=feature, help=text)
     options = parser.parse_args(arguments)
-    more: tuple[More, ...] = tuple(options.more or ())
+    features: tuple[Feature, ...] = tuple(options.more or ())
     if options.jobs < 1 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds and --jobs must be at least 1")
     try:
         if options.seed is not None:
-            return replay(options.seed, options.disks, more, trace=options.trace)
+            return replay(options.seed, options.disks, features, trace=options.trace)
         if options.failed:
             return run_failed(options.jobs)
         if options.soak:
             first = random.randrange(_SEED_MAX) if options.first is None else options.first
-            return soak(options.minutes, first, options.jobs, options.disks, more)
-        return run(options.seeds or 0, options.first or 0, options.jobs, options.disks, more)
+            return soak(options.minutes, first, options.jobs, options.disks, features)
+        return run(options.seeds or 0, options.first or 0, options.jobs, options.disks, features)
     except KeyboardInterrupt:
         return 130
 
 
-def replay(seed: int, disks: Draw, more: tuple[More, ...], *, trace: bool) -> int:
+def replay(seed: int, disks: DiskMode, features: tuple[Feature, ...], *, trace: bool) -> int:
     """Run one seed and print its settings and result. The output is identical on every run."""
-    world = World(seed, disks=disks, more=more)
-    for drawn in (world.options, world.scene):
-        for one in fields(drawn):
-            print(f"{one.name}: {getattr(drawn, one.name)}")
-    print(f"disks: {world.disks}")
-    broken = None
+    simulation = Simulation(seed, disks=disks, features=features)
+    for settings in (simulation.options, simulation.scenario):
+        for field in fields(settings):
+            print(f"{field.name}: {getattr(settings, field.name)}")
+    print(f"disks: {simulation.disks}")
+    violation = None
     try:
-        world.run()
-    except BrokenPromise as error:
-        broken = error
+        simulation.run()
+    except InvariantViolation as error:
+        violation = error
     if trace:
-        for step in world.story:
-            print("\n".join(step.lines()))
-    about = f"{world.now_us / 1_000_000:.3f} s virtual, {len(world.story)} steps, {world.jobs_count} jobs"
-    if broken is None:
-        print(f"seed {seed}: all invariants held; {about}")
+        for step in simulation.trace:
+            print("\n".join(step.format_lines()))
+    totals = (
+        f"{simulation.now_us / 1_000_000:.3f} s virtual, {len(simulation.trace)} steps, {simulation.jobs_count} jobs"
+    )
+    if violation is None:
+        print(f"seed {seed}: all invariants held; {totals}")
         return 0
-    print(f"seed {seed}: an invariant was violated; {about}")
-    print(broken)
+    print(f"seed {seed}: an invariant was violated; {totals}")
+    print(violation)
     return 1
 
 
-def run(count: int, first: int, processes: int, disks: Draw, more: tuple[More, ...]) -> int:
+def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple[Feature, ...]) -> int:
     """Run `count` consecutive seeds, print the failures and a summary, and return the exit code."""
-    summary = sum_up(live_all(range(first, first + count), processes, disks, more))
-    print("\n".join(summary.lines()))
-    return 0 if summary.is_good else 1
+    summary = summarize(run_seeds(range(first, first + count), processes, disks, features))
+    print("\n".join(summary.format_lines()))
+    return 0 if summary.passed else 1
 
 
 def run_failed(processes: int) -> int:
     """Run every seed in `FAILED_SEEDS` and return the exit code. Coverage is not checked."""
-    summary = sum_up(chain.from_iterable(live_all(seeds, processes, disks) for disks, seeds in FAILED.items()))
-    print(f"previously failed: {summary.line()}")
-    return 1 if summary.broken else 0
+    summary = summarize(
+        chain.from_iterable(run_seeds(seeds, processes, disks) for disks, seeds in FAILED_SEEDS.items())
+    )
+    print(f"previously failed: {summary.format_line()}")
+    return 1 if summary.failed else 0
 
 
-def sum_up(lives: Iterable[Lived]) -> Summary:
+def summarize(results: Iterable[SeedResult]) -> SeedSummary:
     """Collect results into a summary. Print each failure immediately, and a progress line periodically."""
-    summary, told_s = Summary(), time.monotonic()
-    for lived in lives:
-        summary.add(lived)
-        if lived.story:
-            print(lived.failure(), flush=True)
-        if time.monotonic() >= told_s + TELL_EVERY_S:
-            told_s = time.monotonic()
-            print(summary.line(), flush=True)
+    summary, printed_at_s = SeedSummary(), time.monotonic()
+    for result in results:
+        summary.add(result)
+        if result.violation:
+            print(result.format_failure(), flush=True)
+        if time.monotonic() >= printed_at_s + PROGRESS_INTERVAL_S:
+            printed_at_s = time.monotonic()
+            print(summary.format_line(), flush=True)
     return summary
 
 
-def soak(minutes: float, first: int, processes: int, disks: Draw, more: tuple[More, ...]) -> int:
+def soak(minutes: float, first: int, processes: int, disks: DiskMode, features: tuple[Feature, ...]) -> int:
     """Run batches of new seeds until a batch fails or the time is up. Return the exit code."""
-    ends_s = time.monotonic() + minutes * 60
+    ends_at_s = time.monotonic() + minutes * 60
     while True:
-        summary = Summary()
-        for lived in live_all(range(first, first + ROUND_SEEDS), processes, disks, more):
-            summary.add(lived)
-            if lived.story:
-                print(lived.failure(), flush=True)
-        print(f"from {first}: {summary.line()}", flush=True)
-        if not summary.is_good:
-            print("\n".join(summary.lines()))
+        summary = SeedSummary()
+        for result in run_seeds(range(first, first + BATCH_SEEDS), processes, disks, features):
+            summary.add(result)
+            if result.violation:
+                print(result.format_failure(), flush=True)
+        print(f"from {first}: {summary.format_line()}", flush=True)
+        if not summary.passed:
+            print("\n".join(summary.format_lines()))
             return 1
-        if time.monotonic() >= ends_s:
+        if time.monotonic() >= ends_at_s:
             return 0
-        first += ROUND_SEEDS
+        first += BATCH_SEEDS
 
 
 if __name__ == "__main__":

@@ -6,9 +6,9 @@ slower with every new entry.
 
 from __future__ import annotations
 
-from .world import Draw
+from .world import DiskMode
 
-FAILED: dict[Draw, tuple[int, ...]] = {
+FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
     "none": (
         *(63, 66, 71, 79, 91, 102, 117, 119, 135, 168, 223, 239, 397, 511, 535, 548, 666, 763, 864, 868, 892, 914, 929),
         *(977, 1036, 1139, 1901, 2231, 2372, 3217, 10027, 10504, 10849, 60317, 70140),

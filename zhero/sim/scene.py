@@ -11,15 +11,15 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal
 
-from .surroundings.disk import Level
-from .surroundings.wires import Weather
+from .surroundings.disk import DurabilityLevel
+from .surroundings.wires import NetworkQuality
 
-MANY_COUNT = 50
-_MANY_EVERY = 128
+LARGE_CLUSTER_COUNT = 50
+_LARGE_CLUSTER_EVERY = 128
 """One in this many seeds has `LARGE_CLUSTER_COUNT` nodes."""
-_MANY_REST = 77
+_LARGE_CLUSTER_REMAINDER = 77
 
-Seeds = Literal["all", "some", "first"]
+SeedEndpoints = Literal["all", "some", "first"]
 
 FAULTS: dict[str, tuple[int, int]] = {
     "crash": (4_000, 15_000),
@@ -51,9 +51,9 @@ One in `_FIREWALL_EVERY` seeds has this fault. It is drawn from a separate gener
 """
 _FIREWALL_EVERY = 8
 
-_ALONE = ("crash", "pause", "block")
+_SINGLE_NODE_FAULTS = ("crash", "pause", "block")
 """The faults that apply to a single node."""
-_NO_FAULTS = ("leave", "block", "loss")
+_HARMLESS_FAULTS = ("leave", "block", "loss")
 """Disturbances that the cluster must not treat as faults.
 
 These are a graceful shutdown, a loop blocked for less than `STUCK_AFTER_MS`, and a reconnect.
@@ -61,7 +61,7 @@ These are a graceful shutdown, a loop blocked for less than `STUCK_AFTER_MS`, an
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class Scenario:
     """The shape of a simulated cluster and the faults to inject into it.
 
     Attributes:
@@ -85,62 +85,64 @@ class Scene:
     nodes: int = 1
     hosts: int = 1
     profile: str = "lan"
-    together: bool = True
-    seeds: Seeds = "all"
-    first_knows: bool = True
-    discovers: bool = False
-    later: int = 0
+    starts_together: bool = True
+    seeds: SeedEndpoints = "all"
+    first_has_seeds: bool = True
+    has_discovery: bool = False
+    late_nodes: int = 0
     idle: bool = False
     calm: bool = False
     drift_ppm: int = 0
     advertised: float = 0.0
-    weather: Weather = field(default_factory=Weather)
+    network_quality: NetworkQuality = field(default_factory=NetworkQuality)
     faults: dict[str, int] = field(default_factory=dict[str, int])
-    returns: float = 0.8
+    restart_probability: float = 0.8
 
     @classmethod
-    def draw(cls, rng: Random, seed: int) -> Scene:
-        many = seed % _MANY_EVERY == _MANY_REST
-        nodes = MANY_COUNT if many else rng.choice((1, 1, 1, 2, 2, 3, 3, 3, 4, 5, 5, rng.randint(6, 9)))
-        weather = Weather(drop_share=rng.choice((0.0, 0.005, 0.02)))
+    def draw(cls, rng: Random, seed: int) -> Scenario:
+        is_large = seed % _LARGE_CLUSTER_EVERY == _LARGE_CLUSTER_REMAINDER
+        nodes = LARGE_CLUSTER_COUNT if is_large else rng.choice((1, 1, 1, 2, 2, 3, 3, 3, 4, 5, 5, rng.randint(6, 9)))
+        network_quality = NetworkQuality(drop_share=rng.choice((0.0, 0.005, 0.02)))
         calm = nodes > 1 and rng.random() < 0.35
-        if rng.random() < 0.1 and not (many or calm):
-            weather = Weather((100_000, 300_000), 0.02, 600_000, 0.02)
+        if rng.random() < 0.1 and not (is_large or calm):
+            network_quality = NetworkQuality((100_000, 300_000), 0.02, 600_000, 0.02)
         return cls(
             nodes=nodes,
             hosts=rng.randint(1, nodes),
             profile=rng.choice(
                 ("lan", "fast", "fast", "wan") if nodes <= 3 else ("lan", "fast") if nodes <= 5 else ("lan",)
             ),
-            together=rng.random() < 0.5,
+            starts_together=rng.random() < 0.5,
             seeds=rng.choice(("all", "some", "first")),
-            first_knows=rng.random() < 0.5,
-            discovers=rng.random() < 0.4,
-            later=rng.choice((0, 0, 1, 2)) if 1 < nodes < MANY_COUNT else 0,
-            idle=many or (nodes > 1 and rng.random() < 0.08),
+            first_has_seeds=rng.random() < 0.5,
+            has_discovery=rng.random() < 0.4,
+            late_nodes=rng.choice((0, 0, 1, 2)) if 1 < nodes < LARGE_CLUSTER_COUNT else 0,
+            idle=is_large or (nodes > 1 and rng.random() < 0.08),
             drift_ppm=rng.choice((0, 100, 10_000)),
             advertised=rng.choice((0.0, 0.0, 0.0, 0.5)),
-            weather=weather,
+            network_quality=network_quality,
             calm=calm,
-            faults=_faults(rng, nodes, many=many, calm=calm) | _firewall(seed, nodes, calm=calm),
+            faults=_draw_faults(rng, nodes, is_large=is_large, calm=calm) | _draw_firewall(seed, nodes, calm=calm),
             # With one or two nodes, always restart them, or no node may be left to do the work.
-            returns=rng.choice((0.5, 0.8, 1.0)) if nodes > 2 else 1.0,
+            restart_probability=rng.choice((0.5, 0.8, 1.0)) if nodes > 2 else 1.0,
         )
 
 
-def _faults(rng: Random, nodes: int, *, many: bool, calm: bool) -> dict[str, int]:
+def _draw_faults(rng: Random, nodes: int, *, is_large: bool, calm: bool) -> dict[str, int]:
     if rng.random() < 0.2:
         return {}
-    able = [kind for kind in FAULTS if (kind in _NO_FAULTS if calm else nodes > 1 or kind in _ALONE)]
+    allowed = [
+        kind for kind in FAULTS if (kind in _HARMLESS_FAULTS if calm else nodes > 1 or kind in _SINGLE_NODE_FAULTS)
+    ]
     share = rng.choice((0.15, 0.3, 0.5))
-    slower = 3 if many else 1
-    return {kind: slower * rng.randint(*FAULTS[kind]) for kind in able if rng.random() < share}
+    slowdown = 3 if is_large else 1
+    return {kind: slowdown * rng.randint(*FAULTS[kind]) for kind in allowed if rng.random() < share}
 
 
-def _firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
+def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
     rng = Random(f"firewall of {seed}")
-    has_one = rng.randrange(_FIREWALL_EVERY) == 0 and 1 < nodes < MANY_COUNT and not calm
-    return {"firewall": rng.randint(*FIREWALL)} if has_one else {}
+    has_firewall = rng.randrange(_FIREWALL_EVERY) == 0 and 1 < nodes < LARGE_CLUSTER_COUNT and not calm
+    return {"firewall": rng.randint(*FIREWALL)} if has_firewall else {}
 
 
 _OPTIONAL_EVERY = 4
@@ -158,7 +160,7 @@ OUTAGES: dict[str, tuple[int, int]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Disks:
+class DiskScenario:
     """The disks of a simulation and the outages to inject.
 
     These values are drawn from a separate generator, so they do not alter the seeds without disks.
@@ -172,12 +174,12 @@ class Disks:
     """
 
     share: float = 1.0
-    levels: tuple[Level, ...] = ("process",)
+    levels: tuple[DurabilityLevel, ...] = ("process",)
     outages: dict[str, int] = field(default_factory=dict[str, int])
-    returns: float = 1.0
+    restart_probability: float = 1.0
     wait_ms: int = 0
 
-    def optional(self, seed: int) -> Disks:
+    def draw_optional_journals(self, seed: int) -> DiskScenario:
         """Return this scenario unchanged or, for some seeds, a variant with optional journals."""
         rng = Random(f"journals by default of {seed}")
         if rng.randrange(_OPTIONAL_EVERY):
@@ -187,11 +189,11 @@ class Disks:
         return replace(self, outages=outages, wait_ms=rng.choice((60, 1_000)))
 
     @classmethod
-    def draw(cls, rng: Random, *, calm: bool) -> Disks:
+    def draw(cls, rng: Random, *, calm: bool) -> DiskScenario:
         share = rng.choice((0.3, 0.5, 0.8, 0.3, 0.5))
         return cls(
             share=rng.choice((1.0, 1.0, 1.0, 0.6)),
             levels=rng.choice((("process",), ("process",), ("power",), ("process", "power"))),
             outages={kind: rng.randint(*OUTAGES[kind]) for kind in OUTAGES if not calm and rng.random() < share},
-            returns=rng.choice((1.0, 1.0, 0.7)),
+            restart_probability=rng.choice((1.0, 1.0, 0.7)),
         )

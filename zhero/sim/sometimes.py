@@ -6,7 +6,7 @@ stays at zero, which means that the workload or the fault injection has a gap.
 
 from __future__ import annotations
 
-SOMETIMES = (
+COMMON_SITUATIONS = (
     "retry",
     "snooze",
     "dead",
@@ -126,7 +126,7 @@ SOMETIMES = (
 )
 """Situations that must occur at least once in a run of `COVERAGE_MIN_SEEDS` seeds."""
 
-RARELY = (
+RARE_SITUATIONS = (
     "pause of minutes",
     "loop blocked too long",
     "heartbeats stopped",
@@ -142,7 +142,7 @@ RARELY = (
 )
 """Situations that must occur at least once in a run of `RARE_COVERAGE_MIN_SEEDS` seeds."""
 
-OF_DISKS = (
+DISK_SITUATIONS = (
     "blackout",
     "clean blackout",
     "power cut",

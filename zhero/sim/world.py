@@ -22,46 +22,46 @@ from typing import Literal
 from ..core.limits import PROFILES
 from ..core.schema.effects import Persist
 from ..core.schema.values import NodeId, Run, RunReport, TaskSpec
-from .faults.faults import Faults
-from .faults.outages import Outages
-from .faults.settling import Settling
-from .judges.members import Members
-from .judges.outside import Outside
-from .judges.remains import Remains
-from .judges.sides import draw_partition
-from .processes.callers import Client, LocalCaller
-from .processes.node import Node, Witness
-from .processes.place import Place
-from .scene import MANY_COUNT, Disks, Scene
-from .story import BrokenPromise, Step
+from .faults.faults import FaultInjector
+from .faults.outages import OutageInjector
+from .faults.settling import LivenessPhase
+from .judges.members import MembershipChecker
+from .judges.outside import ClusterChecker
+from .judges.remains import DiskHistory
+from .judges.sides import draw_majority_mode
+from .processes.callers import SimClient, SimLocalCaller
+from .processes.node import SimNode, SimObserver
+from .processes.place import SimAddress
+from .scene import LARGE_CLUSTER_COUNT, DiskScenario, Scenario
+from .story import InvariantViolation, TraceStep
 from .surroundings.calendar import skew_ms
-from .surroundings.clock import Clock
-from .surroundings.disk import Disk
-from .surroundings.network import Network
-from .surroundings.wires import Ways
-from .workload import KINDS, MORE, Kind, More, Options, Workload
+from .surroundings.clock import SimClock
+from .surroundings.disk import SimDisk
+from .surroundings.network import SimNetwork
+from .surroundings.wires import SimRoutes
+from .workload import ENQUEUED_TASKS, FEATURE_TASKS, Feature, SimOptions, SimTask, Workload
 
 CLUSTER = "sim"
-DISKS_SHARE = 1 / 3
+DISK_PROBABILITY = 1 / 3
 """The fraction of randomly drawn simulations that have disks."""
-Draw = Literal["some", "all", "none"]
+DiskMode = Literal["some", "all", "none"]
 JOBS_MIN_COUNT = 120
 """The number of jobs that a simulation must create before its load phase ends."""
 LOAD_MAX_US = 90_000_000
-LOAD_SHARED_US = (8_000_000, 20_000_000, 2_000_000)
+CLUSTER_LOAD_US = (8_000_000, 20_000_000, 2_000_000)
 """The length of a cluster's load phase: minimum, maximum, and reduction per node.
 
 A larger cluster does more work per second, so it needs less time.
 """
-WELL_US = 25_000_000
-BACK_US = 12_000_000
+HEALTHY_PERIOD_US = 25_000_000
+RESTART_PERIOD_US = 12_000_000
 """The fault-free time before the final blackout, and the time that the nodes get to restart after it."""
-HOLD_UP_MAX_US = 300_000_000
-_CLOCK_OFF_MS = 3_600_000
-_LOOK_US = 100_000
+STALL_MAX_US = 300_000_000
+_CLOCK_OFFSET_MAX_MS = 3_600_000
+_POLL_INTERVAL_US = 100_000
 
 
-class World:
+class Simulation:
     """A set of simulated nodes and callers, built from one seed.
 
     Args:
@@ -80,226 +80,246 @@ class World:
         self,
         seed: int,
         *,
-        loaded: bool = True,
-        options: Options | None = None,
-        scene: Scene | None = None,
-        kinds: Sequence[Kind] | None = None,
-        disks: Disks | Draw = "some",
-        more: Sequence[More] = (),
+        generates_load: bool = True,
+        options: SimOptions | None = None,
+        scenario: Scenario | None = None,
+        sim_tasks: Sequence[SimTask] | None = None,
+        disks: DiskScenario | DiskMode = "some",
+        features: Sequence[Feature] = (),
     ) -> None:
         self.seed = seed
         self.now_us = 0
-        self.seen: Counter[str] = Counter()
-        self.story: list[Step] = []
+        self.coverage: Counter[str] = Counter()
+        self.trace: list[TraceStep] = []
         self.rng = rng = Random(seed)
         self.disk_rng = Random(f"disks of {seed}")
-        if not isinstance(disks, Disks) and (scene is not None or not loaded):
+        if not isinstance(disks, DiskScenario) and (scenario is not None or not generates_load):
             disks = "none"
-        options = options or Options.draw(rng, seed)
-        scene = scene or (Scene.draw(rng, seed) if loaded else Scene())
-        self.options, self.scene = options, scene = draw_partition(seed, options, scene)
+        options = options or SimOptions.draw(rng, seed)
+        scenario = scenario or (Scenario.draw(rng, seed) if generates_load else Scenario())
+        self.options, self.scenario = options, scenario = draw_majority_mode(seed, options, scenario)
         self.disks = self._draw_disks(disks)
         if self.disks is not None and self.disks.wait_ms:
             limits = replace(options.limits, journal_wait_ms=self.disks.wait_ms)
             self.options = options = replace(options, limits=limits)
-        self.profile = PROFILES[scene.profile]
-        self.begun_ms = 1_700_000_000_000 + rng.randrange(1_000_000_000)
+        self.profile = PROFILES[scenario.profile]
+        self.start_ms = 1_700_000_000_000 + rng.randrange(1_000_000_000)
         self._events: list[tuple[int, int, Callable[[], None]]] = []
-        self._events_made = 0
-        self.ways = Ways(rng, scene.weather, lambda: self.now_us, self.later)
-        self.network = Network(self.ways, CLUSTER, self.seen)
-        alone = self.is_modelled
-        if scene.idle and not alone:
-            kinds = kinds or KINDS  # no periodic tasks, because an idle cluster must stay idle
-        others = [] if alone or scene.idle else [kind for one in more for kind in MORE[one]]
+        self._events_count = 0
+        self.routes = SimRoutes(rng, scenario.network_quality, lambda: self.now_us, self.call_later)
+        self.network = SimNetwork(self.routes, CLUSTER, self.coverage)
+        is_single_node = self.uses_model
+        if scenario.idle and not is_single_node:
+            sim_tasks = sim_tasks or ENQUEUED_TASKS  # no periodic tasks, because an idle cluster must stay idle
+        feature_tasks = (
+            []
+            if is_single_node or scenario.idle
+            else [sim_task for feature in features for sim_task in FEATURE_TASKS[feature]]
+        )
         # With any optional feature, callers also pause tasks, and a pause ends by the wall clock.
-        self._tells_time = bool(others)
-        self.workload = Workload(rng, options.limits, kinds, periodic=0.85 if alone else 0.4, alone=alone, more=others)
-        self.members = Members(scene, self.network, self.seen)
-        self.outside: Outside | None = None
-        self.remains = Remains(everywhere=self.disks is not None and self.disks.share == 1)
-        if not alone:
-            self.outside = Outside(*(self.workload.kinds, options.limits, scene, self.network, self.seen), self.remains)
-        self.witness: Witness = _Witnesses(self)
-        self.places = self._draw_places()
-        self.faults = Faults(self)
-        self.outages = Outages(self)
-        self.loaded = loaded
-        self._busy = loaded and not scene.idle
-        self._pace_ms = options.pace_ms * (1 if alone else 2 * scene.nodes)
+        self._has_wall_clocks = bool(feature_tasks)
+        self.workload = Workload(
+            rng,
+            options.limits,
+            sim_tasks,
+            periodic_share=0.85 if is_single_node else 0.4,
+            is_single_node=is_single_node,
+            feature_tasks=feature_tasks,
+        )
+        self.membership_checker = MembershipChecker(scenario, self.network, self.coverage)
+        self.cluster_checker: ClusterChecker | None = None
+        self.disk_history = DiskHistory(all_have_journals=self.disks is not None and self.disks.share == 1)
+        if not is_single_node:
+            self.cluster_checker = ClusterChecker(
+                *(self.workload.sim_tasks, options.limits, scenario, self.network, self.coverage), self.disk_history
+            )
+        self.observer: SimObserver = _AllObservers(self)
+        self.addresses = self._draw_addresses()
+        self.faults = FaultInjector(self)
+        self.outages = OutageInjector(self)
+        self.generates_load = generates_load
+        self._has_callers = generates_load and not scenario.idle
+        self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)
         self.clients = self._draw_clients()
         self._load_ends_us = 0
 
-    def time_of_day_ms(self, place: str) -> int | None:
+    def wall_clock_ms(self, address: str) -> int | None:
         """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
-        return self.begun_ms + self.now_us // 1000 + skew_ms(place) if self._tells_time else None
+        return self.start_ms + self.now_us // 1000 + skew_ms(address) if self._has_wall_clocks else None
 
-    def _draw_disks(self, disks: Disks | Draw) -> Disks | None:
-        rng, scene = self.disk_rng, self.scene
-        if isinstance(disks, Disks):
+    def _draw_disks(self, disks: DiskScenario | DiskMode) -> DiskScenario | None:
+        rng, scenario = self.disk_rng, self.scenario
+        if isinstance(disks, DiskScenario):
             return disks
-        has_disks = rng.random() < DISKS_SHARE or disks == "all"
+        has_disks = rng.random() < DISK_PROBABILITY or disks == "all"
         majority = self.options.limits.majority
-        if not has_disks or disks == "none" or scene.nodes == MANY_COUNT or (majority and disks != "all"):
+        if not has_disks or disks == "none" or scenario.nodes == LARGE_CLUSTER_COUNT or (majority and disks != "all"):
             return None
-        scene.faults.pop("twin", None)  # a real node refuses a data directory that is in use or was copied
-        drawn = Disks.draw(rng, calm=scene.calm)
+        scenario.faults.pop("twin", None)  # a real node refuses a data directory that is in use or was copied
+        drawn = DiskScenario.draw(rng, calm=scenario.calm)
         # In majority mode every node must come back, or the cluster may never have a majority again.
-        return replace(drawn, returns=1.0) if majority else drawn.optional(self.seed)
+        return replace(drawn, restart_probability=1.0) if majority else drawn.draw_optional_journals(self.seed)
 
     @property
-    def is_modelled(self) -> bool:
+    def uses_model(self) -> bool:
         """Whether the simulation has one node without a disk, whose every step a model can predict."""
-        return self.scene.nodes == 1 and self.disks is None
+        return self.scenario.nodes == 1 and self.disks is None
 
-    def _draw_places(self) -> list[Place]:
+    def _draw_addresses(self) -> list[SimAddress]:
         """Draw the addresses at which nodes run, each with its clock, tasks, disk and seed endpoints."""
-        rng, scene = self.rng, self.scene
+        rng, scenario = self.rng, self.scenario
         # The last address is reserved for a process with a duplicate node id.
-        names = [f"web-{number}" for number in range(1, scene.nodes + scene.later + 2)]
-        places: list[Place] = []
+        names = [f"web-{number}" for number in range(1, scenario.nodes + scenario.late_nodes + 2)]
+        addresses: list[SimAddress] = []
         for name in names:
-            off_ms = rng.randint(-_CLOCK_OFF_MS, _CLOCK_OFF_MS) if scene.nodes > 1 else 0
-            clock = Clock(lambda: self.now_us, self.begun_ms + off_ms, rng.randint(-scene.drift_ppm, scene.drift_ppm))
-            advertised = rng.random() < scene.advertised
-            specs, workers = self._draw_abilities(first=not places)
-            places.append(Place(name, rng.randrange(scene.hosts), clock, specs, workers, advertised))
-            self.network.hosts[name] = places[-1].host
+            offset_ms = rng.randint(-_CLOCK_OFFSET_MAX_MS, _CLOCK_OFFSET_MAX_MS) if scenario.nodes > 1 else 0
+            clock = SimClock(
+                lambda: self.now_us, self.start_ms + offset_ms, rng.randint(-scenario.drift_ppm, scenario.drift_ppm)
+            )
+            advertised = rng.random() < scenario.advertised
+            specs, workers = self._draw_tasks_and_workers(is_first=not addresses)
+            addresses.append(SimAddress(name, rng.randrange(scenario.hosts), clock, specs, workers, advertised))
+            self.network.hosts[name] = addresses[-1].host
             if advertised:
-                self.network.advertised[places[-1].endpoint] = None
+                self.network.advertised[addresses[-1].endpoint] = None
             if rng.random() < 0.2:
-                places[-1].node_id = NodeId(rng.randbytes(16))
+                addresses[-1].node_id = NodeId(rng.randbytes(16))
             if self.disks is not None and self.disk_rng.random() < self.disks.share:
-                places[-1].disk = Disk(NodeId(self.disk_rng.randbytes(16)), self.disk_rng.choice(self.disks.levels))
-        known = [place.endpoint for place in places[: scene.nodes]]
-        for number, place in enumerate(places):
-            if scene.nodes == 1 or (number == 0 and not scene.first_knows):
+                addresses[-1].disk = SimDisk(
+                    NodeId(self.disk_rng.randbytes(16)), self.disk_rng.choice(self.disks.levels)
+                )
+        known = [address.endpoint for address in addresses[: scenario.nodes]]
+        for number, address in enumerate(addresses):
+            if scenario.nodes == 1 or (number == 0 and not scenario.first_has_seeds):
                 continue
-            others = [endpoint for endpoint in known if endpoint != place.endpoint]
-            if scene.seeds == "all":
-                place.seeds = known
-            elif scene.seeds == "first":
-                place.seeds = known[:1]
+            others = [endpoint for endpoint in known if endpoint != address.endpoint]
+            if scenario.seeds == "all":
+                address.seeds = known
+            elif scenario.seeds == "first":
+                address.seeds = known[:1]
             else:
-                some = rng.sample(others, rng.randint(1, len(others)))
-                place.seeds = [*dict.fromkeys([*known[:1], *some])]
-        return places
+                sample = rng.sample(others, rng.randint(1, len(others)))
+                address.seeds = [*dict.fromkeys([*known[:1], *sample])]
+        return addresses
 
-    def _draw_abilities(self, *, first: bool) -> tuple[list[TaskSpec], int]:
+    def _draw_tasks_and_workers(self, *, is_first: bool) -> tuple[list[TaskSpec], int]:
         """Draw the tasks and the worker count of one address.
 
         Most addresses have all tasks, some lack a few, and some have no workers.
         """
-        rng, specs = self.rng, [kind.spec for kind in self.workload.kinds]
-        if self.scene.nodes == 1 or first:
+        rng, specs = self.rng, [sim_task.spec for sim_task in self.workload.sim_tasks]
+        if self.scenario.nodes == 1 or is_first:
             return specs, self.options.workers
         if rng.random() < 0.3:
             specs = [spec for spec in specs if rng.random() < 0.8]
         return specs, 0 if rng.random() < 0.1 else self.options.workers
 
-    def _draw_clients(self) -> list[Client]:
-        if not self._busy:
+    def _draw_clients(self) -> list[SimClient]:
+        if not self._has_callers:
             return []
-        endpoints = [place.endpoint for place in self.places[: self.scene.nodes]]
+        endpoints = [address.endpoint for address in self.addresses[: self.scenario.nodes]]
         return [
-            Client(
+            SimClient(
                 f"client-{number}",
                 endpoints,
                 self.workload,
                 self.network,
                 self.rng,
-                self.later,
-                self._pace_ms // min(2, self.scene.nodes),
-                self.seen,
+                self.call_later,
+                self._call_interval_ms // min(2, self.scenario.nodes),
+                self.coverage,
             )
-            for number in range(max(self.options.clients, min(2, self.scene.nodes)))
+            for number in range(max(self.options.clients, min(2, self.scenario.nodes)))
         ]
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
     @property
-    def node(self) -> Node:
+    def node(self) -> SimNode:
         """The current process at the first address."""
-        node = self.places[0].node
+        node = self.addresses[0].node
         assert node is not None
         return node
 
     @property
-    def local(self) -> LocalCaller:
+    def local_caller(self) -> SimLocalCaller:
         """The local caller in the process at the first address."""
-        local = self.places[0].local
-        assert local is not None
-        return local
+        local_caller = self.addresses[0].local_caller
+        assert local_caller is not None
+        return local_caller
 
     @property
-    def nodes(self) -> list[Node]:
+    def nodes(self) -> list[SimNode]:
         """All processes that have ever run, in the order in which they started."""
-        return self.members.processes
+        return self.membership_checker.processes
 
     @property
-    def living(self) -> list[Node]:
-        return [node for place in self.places if (node := place.living) is not None]
+    def live_nodes(self) -> list[SimNode]:
+        return [node for address in self.addresses if (node := address.live_node) is not None]
 
     @property
     def jobs_count(self) -> int:
         """The number of jobs created so far."""
-        if self.outside is not None:
-            return self.outside.jobs_count()
-        return sum(len(node.ledger.books.jobs) for node in self.nodes)
+        if self.cluster_checker is not None:
+            return self.cluster_checker.jobs_count()
+        return sum(len(node.job_model.state.jobs) for node in self.nodes)
 
-    def start_at(self, place: Place) -> Node:
+    def start_at(self, address: SimAddress) -> SimNode:
         """Start a new process at an address and return it."""
-        rng, scene = self.rng, self.scene
-        if place.node is not None:
-            place.past.append(place.node)
-        node_id = NodeId(rng.randbytes(16)) if place.node_id is None else place.node_id
-        if place.disk is not None:
-            node_id = place.disk.node
-        node = Node(
+        rng, scenario = self.rng, self.scenario
+        if address.node is not None:
+            address.past_nodes.append(address.node)
+        node_id = NodeId(rng.randbytes(16)) if address.node_id is None else address.node_id
+        if address.disk is not None:
+            node_id = address.disk.node
+        node = SimNode(
             self,
-            place.name,
-            place.clock,
-            self.workload.kinds,
-            place.seeds,
+            address.name,
+            address.clock,
+            self.workload.sim_tasks,
+            address.seeds,
             node_id=node_id,
-            workers=place.workers,
-            advertised=place.advertised,
-            disk=place.disk,
+            workers=address.workers,
+            advertised=address.advertised,
+            disk=address.disk,
             # A node learns of an older local node only through the discovery directory.
-            has_elder=scene.discovers and any(other.endpoint in place.seeds for other in self.places if other.living),
+            has_older_node=scenario.has_discovery
+            and any(other.endpoint in address.seeds for other in self.addresses if other.live_node),
         )
-        place.node = node
-        self.members.register(node)
-        if self.outside is not None:
-            self.outside.register(node)
-        place.local = local = LocalCaller(node, self.workload, rng, self.later, self._pace_ms, self.seen)
-        node.on_reply = local.on_reply
-        node.start(place.specs)
-        if self._busy and self.now_us < self._load_ends_us:
-            local.start()
+        address.node = node
+        self.membership_checker.register(node)
+        if self.cluster_checker is not None:
+            self.cluster_checker.register(node)
+        address.local_caller = local_caller = SimLocalCaller(
+            node, self.workload, rng, self.call_later, self._call_interval_ms, self.coverage
+        )
+        node.on_reply = local_caller.on_reply
+        node.start(address.specs)
+        if self._has_callers and self.now_us < self._load_ends_us:
+            local_caller.start()
         return node
 
     # --- time -----------------------------------------------------------------------------------------------------
 
-    def later(self, delay_us: int, act: Callable[[], None]) -> None:
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None:
         """Schedule `action` to run after `delay_us` of virtual time."""
-        self._events_made += 1
-        heappush(self._events, (self.now_us + delay_us, self._events_made, act))
+        self._events_count += 1
+        heappush(self._events, (self.now_us + delay_us, self._events_count, action))
 
-    def run_until(self, at_us: int, enough: Callable[[], bool] | None = None) -> None:
+    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
         """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
-        look_us = 0
+        next_poll_us = 0
         while self._events and self._events[0][0] <= at_us:
-            if enough is not None and self.now_us >= look_us:
-                if enough():
+            if stop_when is not None and self.now_us >= next_poll_us:
+                if stop_when():
                     return
-                look_us = self.now_us + _LOOK_US
-            self.now_us, _, act = heappop(self._events)
-            act()
-        if enough is None or not enough():
+                next_poll_us = self.now_us + _POLL_INTERVAL_US
+            self.now_us, _, action = heappop(self._events)
+            action()
+        if stop_when is None or not stop_when():
             self.now_us = max(self.now_us, at_us)
 
-    def hurry(self, within_ms: int) -> None:
+    def end_load_within(self, within_ms: int) -> None:
         """End the load phase within `within_ms` at the latest."""
         self._load_ends_us = min(self._load_ends_us, self.now_us + within_ms * 1000)
 
@@ -315,167 +335,173 @@ class World:
             InvariantViolation: A checker failed. The exception carries the relevant trace lines.
         """
         try:
-            self._live()
-        except BrokenPromise as broken:
-            broken.tell(self.story)
+            self._run_phases()
+        except InvariantViolation as violation:
+            violation.attach_trace(self.trace)
             raise
-        self.seen["garbage refused"] += self.network.garbage_count
-        self.seen["frame lost"] += self.network.lost_count
-        return self.seen
+        self.coverage["garbage refused"] += self.network.garbage_count
+        self.coverage["frame lost"] += self.network.lost_count
+        return self.coverage
 
     def start(self) -> None:
         """Start the initial nodes, together or one after another."""
-        scene, rng = self.scene, self.rng
-        self.seen[f"{MANY_COUNT} nodes"] += scene.nodes == MANY_COUNT
-        for place in self.places[: scene.nodes]:
-            wait_ms = rng.randint(0, 50) if scene.together else rng.randint(0, 6_000)
-            if place is self.places[0] and (scene.nodes == 1 or not self.loaded):
-                self.start_at(place)
+        scenario, rng = self.scenario, self.rng
+        self.coverage[f"{LARGE_CLUSTER_COUNT} nodes"] += scenario.nodes == LARGE_CLUSTER_COUNT
+        for address in self.addresses[: scenario.nodes]:
+            wait_ms = rng.randint(0, 50) if scenario.starts_together else rng.randint(0, 6_000)
+            if address is self.addresses[0] and (scenario.nodes == 1 or not self.generates_load):
+                self.start_at(address)
             else:
-                self.later(wait_ms * 1000, partial(self._begin, place))
-        if scene.discovers:
-            self.later(3_000_000, self._discover)
+                self.call_later(wait_ms * 1000, partial(self._start_initial_node, address))
+        if scenario.has_discovery:
+            self.call_later(3_000_000, self._run_discovery)
 
-    def _begin(self, place: Place) -> None:
-        if place.node is None:
-            self.start_at(place)
+    def _start_initial_node(self, address: SimAddress) -> None:
+        if address.node is None:
+            self.start_at(address)
 
-    def _discover(self) -> None:
+    def _run_discovery(self) -> None:
         """Simulate discovery: give most nodes the endpoints of all live nodes, and sometimes a stale endpoint."""
-        living = [place.endpoint for place in self.places if place.living is not None]
-        for place in self.places:
-            if place.living is not None and self.rng.random() < 0.8:
-                stale = [other.endpoint for other in self.places if self.rng.random() < 0.1]
-                place.living.seeds([*dict.fromkeys([*living, *stale])])
-        self.later(3_000_000, self._discover)
+        live_endpoints = [address.endpoint for address in self.addresses if address.live_node is not None]
+        for address in self.addresses:
+            if address.live_node is not None and self.rng.random() < 0.8:
+                stale = [other.endpoint for other in self.addresses if self.rng.random() < 0.1]
+                address.live_node.update_seeds([*dict.fromkeys([*live_endpoints, *stale])])
+        self.call_later(3_000_000, self._run_discovery)
 
-    def _live(self) -> None:
+    def _run_phases(self) -> None:
         self._load_ends_us = self.options.load_ms * 1000
-        if self.scene.nodes > 1:
-            least_us, most_us, less_us = LOAD_SHARED_US
-            self._load_ends_us = min(self._load_ends_us, max(least_us, most_us - less_us * self.scene.nodes))
+        if self.scenario.nodes > 1:
+            min_us, max_us, reduction_us = CLUSTER_LOAD_US
+            self._load_ends_us = min(self._load_ends_us, max(min_us, max_us - reduction_us * self.scenario.nodes))
         self.start()
-        if self._busy:
+        if self._has_callers:
             for client in self.clients:
                 client.start()
-            self._every(self.options.reload_every_ms, self._reload)
-            self._every(5_000, self._resize)
-        if self.loaded:
+            self._repeat_during_load(self.options.reload_every_ms, self._reload_tasks)
+            self._repeat_during_load(5_000, self._resize_executor)
+        if self.generates_load:
             self.faults.start()
             self.outages.start()
-            for place in self.places[self.scene.nodes : self.scene.nodes + self.scene.later]:
-                self.later(self.rng.randint(3_000_000, 15_000_000), partial(self._join, place))
+            for address in self.addresses[self.scenario.nodes : self.scenario.nodes + self.scenario.late_nodes]:
+                self.call_later(self.rng.randint(3_000_000, 15_000_000), partial(self._start_late_node, address))
         self.run_until(self._load_ends_us)
-        while self._busy and self.jobs_count < JOBS_MIN_COUNT and self.now_us < LOAD_MAX_US:
+        while self._has_callers and self.jobs_count < JOBS_MIN_COUNT and self.now_us < LOAD_MAX_US:
             self._load_ends_us += 1_000_000
             self.run_until(self._load_ends_us)
-        if self._busy and self.remains.everywhere and self.disk_rng.random() < 0.5:
-            self._black_out()
+        if self._has_callers and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
+            self._run_final_blackout()
         self._stop_load()
-        self.settle()
+        self.check_liveness()
 
-    def _join(self, place: Place) -> None:
-        if self.now_us < self._load_ends_us and place.node is None:
-            self.seen["join of a new node"] += 1
-            self.start_at(place)
+    def _start_late_node(self, address: SimAddress) -> None:
+        if self.now_us < self._load_ends_us and address.node is None:
+            self.coverage["join of a new node"] += 1
+            self.start_at(address)
 
-    def _black_out(self) -> None:
+    def _run_final_blackout(self) -> None:
         """Heal all faults, let the cluster run for a while, and then kill all processes under load."""
         self.faults.stop()
         self.outages.stop()
         self.outages.heal()
         self.faults.heal()
-        self._load_ends_us = self.now_us + WELL_US + BACK_US
-        for place in self.places:
-            if place.living is not None and place.local is not None and not place.local.asking:
-                place.local.start()
-        self.run_until(self.now_us + WELL_US)
-        self.outages.last_blackout()
-        self.run_until(self.now_us + BACK_US)
+        self._load_ends_us = self.now_us + HEALTHY_PERIOD_US + RESTART_PERIOD_US
+        for address in self.addresses:
+            if (
+                address.live_node is not None
+                and address.local_caller is not None
+                and not address.local_caller.is_active
+            ):
+                address.local_caller.start()
+        self.run_until(self.now_us + HEALTHY_PERIOD_US)
+        self.outages.inject_final_blackout()
+        self.run_until(self.now_us + RESTART_PERIOD_US)
 
     def _stop_load(self) -> None:
         self.faults.stop()
         self.outages.stop()
-        for place in self.places:
-            if place.local is not None:
-                place.local.asking = False
+        for address in self.addresses:
+            if address.local_caller is not None:
+                address.local_caller.is_active = False
         for client in self.clients:
             client.stop()
-        self.run_until(self.now_us + HOLD_UP_MAX_US, self._is_nobody_held_up)
+        self.run_until(self.now_us + STALL_MAX_US, self._no_node_is_stalled)
 
-    def _is_nobody_held_up(self) -> bool:
-        return not any(node.loop.is_held_up or node.notes.leaving for node in self.living)
+    def _no_node_is_stalled(self) -> bool:
+        return not any(node.loop.is_stalled or node.observed.is_leaving for node in self.live_nodes)
 
-    def settle(self) -> None:
+    def check_liveness(self) -> None:
         """Heal all faults, then check that the nodes agree on membership and finish all accepted jobs.
 
         Raises:
             InvariantViolation: The nodes disagree, or a job never finishes.
         """
-        Settling(self).run()
+        LivenessPhase(self).run()
 
     # --- load -----------------------------------------------------------------------------------------------------
 
-    def _every(self, mean_ms: int, act: Callable[[], None]) -> None:
+    def _repeat_during_load(self, mean_ms: int, action: Callable[[], None]) -> None:
         """Run `action` at random intervals with a mean of `mean_ms` until the load phase ends. 0 means never."""
         if mean_ms:
-            self.later(int(self.rng.expovariate(1) * mean_ms * 1000), lambda: self._again(mean_ms, act))
+            self.call_later(
+                int(self.rng.expovariate(1) * mean_ms * 1000), lambda: self._run_and_repeat(mean_ms, action)
+            )
 
-    def _again(self, mean_ms: int, act: Callable[[], None]) -> None:
+    def _run_and_repeat(self, mean_ms: int, action: Callable[[], None]) -> None:
         if self.now_us < self._load_ends_us:
-            act()
-            self._every(mean_ms, act)
+            action()
+            self._repeat_during_load(mean_ms, action)
 
-    def _some_place(self) -> Place | None:
-        places = [place for place in self.places if place.living is not None]
-        return self.rng.choice(places) if places else None
+    def _pick_live_address(self) -> SimAddress | None:
+        addresses = [address for address in self.addresses if address.live_node is not None]
+        return self.rng.choice(addresses) if addresses else None
 
-    def _reload(self) -> None:
+    def _reload_tasks(self) -> None:
         """Change the task definitions on one node or on all nodes."""
-        place = self._some_place()
-        specs = self.workload.reload()
-        self.seen["task removed"] += len(specs) < len(self.workload.kinds)
+        address = self._pick_live_address()
+        specs = self.workload.draw_reloaded_specs()
+        self.coverage["task removed"] += len(specs) < len(self.workload.sim_tasks)
         if self.rng.random() < 0.3:
-            for node in self.living:
+            for node in self.live_nodes:
                 node.define(specs)
-        elif place is not None and place.living is not None:
-            place.living.define(specs)
+        elif address is not None and address.live_node is not None:
+            address.live_node.define(specs)
 
-    def _resize(self) -> None:
+    def _resize_executor(self) -> None:
         """Add a slot to one executor, as when a job awaits another job, or remove all its slots for a while."""
-        place = self._some_place()
-        if place is None or place.living is None or not place.workers:
+        address = self._pick_live_address()
+        if address is None or address.live_node is None or not address.workers:
             return
-        workers, executor = place.workers, place.living.executor
+        workers, executor = address.workers, address.live_node.executor
         slots = self.rng.choice((workers, workers, workers + 1, 0))
         executor.resize(slots)
         if not slots:
-            self.seen["no slots"] += 1
-            self.later(self.rng.randint(1_000, 2_000_000), lambda: executor.resize(workers))
+            self.coverage["no slots"] += 1
+            self.call_later(self.rng.randint(1_000, 2_000_000), lambda: executor.resize(workers))
 
 
-class _Witnesses:
+class _AllObservers:
     """An observer that forwards the activity of every node to all cluster-wide checkers."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._members = world.members
-        self._outside = world.outside
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._membership_checker = simulation.membership_checker
+        self._cluster_checker = simulation.cluster_checker
 
-    def after(self, node: Node, step: Step) -> None:
-        self._members.after(node, step)
-        if self._outside is not None:
-            self._outside.after(node, step)
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        self._membership_checker.after_step(node, step)
+        if self._cluster_checker is not None:
+            self._cluster_checker.after_step(node, step)
 
-    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
-        if self._outside is not None:
-            self._outside.ran(node, run, report)
+    def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
+        if self._cluster_checker is not None:
+            self._cluster_checker.on_run(node, run, report)
 
-    def written(self, node: Node, persists: list[Persist]) -> None:
-        if self._outside is not None:
-            self._outside.written(node, persists)
+    def on_written(self, node: SimNode, persists: list[Persist]) -> None:
+        if self._cluster_checker is not None:
+            self._cluster_checker.on_written(node, persists)
 
-    def ended(self, node: Node) -> None:
-        if self._outside is not None:
-            self._outside.ended(node)
-        self._world.faults.on_end(node)
+    def on_exit(self, node: SimNode) -> None:
+        if self._cluster_checker is not None:
+            self._cluster_checker.on_exit(node)
+        self._simulation.faults.on_exit(node)

@@ -15,65 +15,65 @@ from random import Random
 from typing import Protocol
 
 from ...core.schema.values import NodeId
-from ..judges.outside import Outside
-from ..judges.remains import Remains
-from ..processes.node import Node
-from ..processes.place import Place
-from ..scene import Disks
-from ..surroundings.disk import Disk
+from ..judges.outside import ClusterChecker
+from ..judges.remains import DiskHistory
+from ..processes.node import SimNode
+from ..processes.place import SimAddress
+from ..scene import DiskScenario
+from ..surroundings.disk import SimDisk
 
-STOPS_MAX_US = 60_000_000
+SHUTDOWN_MAX_US = 60_000_000
 """The maximum time that a node with a failed disk takes to exit, even if its loop is blocked."""
 
 
-class Stage(Protocol):
+class OutageTarget(Protocol):
     """The parts of a simulation that the outage injector needs."""
 
     disk_rng: Random
-    disks: Disks | None
-    remains: Remains
-    outside: Outside | None
+    disks: DiskScenario | None
+    disk_history: DiskHistory
+    cluster_checker: ClusterChecker | None
     now_us: int
-    seen: Counter[str]
-    places: list[Place]
+    coverage: Counter[str]
+    addresses: list[SimAddress]
 
-    def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
 
-    def start_at(self, place: Place) -> Node:
+    def start_at(self, address: SimAddress) -> SimNode:
         """Start a new process at an address and return it."""
         ...
 
-    def run_until(self, at_us: int, enough: Callable[[], bool] | None = None) -> None:
+    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
         """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
         ...
 
 
-class Outages:
+class OutageInjector:
     """An injector of blackouts, power cuts and disk faults at random times."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-        self._rng = stage.disk_rng
-        self._seen = stage.seen
+    def __init__(self, simulation: OutageTarget) -> None:
+        self._simulation = simulation
+        self._rng = simulation.disk_rng
+        self._coverage = simulation.coverage
         self._active = False
         self._healed = False
-        self._kinds: dict[str, Callable[[], None]] = {
+        self._injectors: dict[str, Callable[[], None]] = {
             "blackout": self._blackout,
             "power cut": self._power_cut,
             "power cut of a host": self._power_cut_of_host,
-            "slow disk": self._slow,
-            "full disk": self._full,
-            "failing sync": self._fail,
-            "damage": self._damage,
+            "slow disk": self._slow_disk,
+            "full disk": self._fill_disk,
+            "failing sync": self._fail_next_sync,
+            "damage": self._damage_journal,
         }
 
     def start(self) -> None:
         """Start injecting outages."""
         self._active = True
-        if self._stage.disks is not None:
-            self._seen["world with disks"] += 1
-            for kind, mean_ms in self._stage.disks.outages.items():
-                self._wait(kind, mean_ms)
+        if self._simulation.disks is not None:
+            self._coverage["world with disks"] += 1
+            for kind, mean_ms in self._simulation.disks.outages.items():
+                self._schedule_next(kind, mean_ms)
 
     def stop(self) -> None:
         """Stop injecting new outages."""
@@ -81,142 +81,144 @@ class Outages:
 
     def heal(self) -> None:
         """Repair all disks, and restart most of the exited processes that have one."""
-        stage = self._stage
+        simulation = self._simulation
         self._active, self._healed = False, True
-        for place in stage.places:
-            node = place.living
-            if node is not None and node.loses_disk:
-                stage.run_until(stage.now_us + STOPS_MAX_US, lambda node=node: node.is_over)  # type: ignore[misc]
-                self._lose_end(place)
-            disk = place.disk
+        for address in simulation.addresses:
+            node = address.live_node
+            if node is not None and node.is_disk_failing:
+                simulation.run_until(simulation.now_us + SHUTDOWN_MAX_US, lambda node=node: node.has_exited)  # type: ignore[misc]
+                self._lose_unsynced(address)
+            disk = address.disk
             if disk is None:
                 continue
             disk.is_full = disk.is_slow = disk.fails = False
-            if place.node is None or not place.node.is_over:
+            if address.node is None or not address.node.has_exited:
                 continue
-            if stage.disks is not None and self._rng.random() < stage.disks.returns:
-                self._seen["restart from a journal"] += 1
-                stage.start_at(place)
+            if simulation.disks is not None and self._rng.random() < simulation.disks.restart_probability:
+                self._coverage["restart from a journal"] += 1
+                simulation.start_at(address)
             else:
-                self._seen["node never restarted"] += 1
-                stage.remains.lose(place.name, place.node.ended_us)
+                self._coverage["node never restarted"] += 1
+                simulation.disk_history.record_loss(address.name, address.node.exited_at_us)
 
-    def last_blackout(self) -> None:
+    def inject_final_blackout(self) -> None:
         """Kill every process of a healthy cluster, and restart all of them in random order."""
-        self._seen["blackout"] += 1
-        struck = self._strike_all(self._living())
-        most_ms = self._rng.choice((50, 1_000, 8_000))
-        for place in struck:
-            self._later_ms(self._rng.randint(1, most_ms), lambda place=place: self._begin(place))  # type: ignore[misc]
+        self._coverage["blackout"] += 1
+        victims = self._kill_all(self._live_nodes())
+        max_ms = self._rng.choice((50, 1_000, 8_000))
+        for address in victims:
+            self._call_later_ms(self._rng.randint(1, max_ms), lambda address=address: self._start_if_down(address))  # type: ignore[misc]
 
     # --- scheduling ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, kind: str, mean_ms: int) -> None:
-        self._later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._strike(kind, mean_ms))
+    def _schedule_next(self, kind: str, mean_ms: int) -> None:
+        self._call_later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._inject(kind, mean_ms))
 
-    def _strike(self, kind: str, mean_ms: int) -> None:
+    def _inject(self, kind: str, mean_ms: int) -> None:
         if self._active:
-            self._kinds[kind]()
-            self._wait(kind, mean_ms)
+            self._injectors[kind]()
+            self._schedule_next(kind, mean_ms)
 
-    def _later_ms(self, span_ms: float, act: Callable[[], None]) -> None:
-        self._stage.later(int(span_ms * 1000), act)
+    def _call_later_ms(self, duration_ms: float, action: Callable[[], None]) -> None:
+        self._simulation.call_later(int(duration_ms * 1000), action)
 
-    def _living(self) -> list[tuple[Place, Node]]:
-        return [(place, node) for place in self._stage.places if (node := place.living) is not None]
+    def _live_nodes(self) -> list[tuple[SimAddress, SimNode]]:
+        return [(address, node) for address in self._simulation.addresses if (node := address.live_node) is not None]
 
-    def _some_with_disk(self) -> Place | None:
-        places = [place for place, _ in self._living() if place.disk is not None]
-        return self._rng.choice(places) if places else None
+    def _pick_address_with_disk(self) -> SimAddress | None:
+        addresses = [address for address, _ in self._live_nodes() if address.disk is not None]
+        return self._rng.choice(addresses) if addresses else None
 
     # --- power ----------------------------------------------------------------------------------------------------
 
     def _blackout(self) -> None:
         """Kill every process. Written data survives."""
-        self._seen["blackout"] += 1
-        self._kill(self._living())
+        self._coverage["blackout"] += 1
+        self._kill_and_restart(self._live_nodes())
 
     def _power_cut(self) -> None:
-        self._seen["power cut"] += 1
-        self._kill(self._living(), power=True)
+        self._coverage["power cut"] += 1
+        self._kill_and_restart(self._live_nodes(), power=True)
 
     def _power_cut_of_host(self) -> None:
-        living = self._living()
-        if living:
-            host = self._rng.choice(living)[0].host
-            self._seen["power cut of a host"] += 1
-            self._kill([(place, node) for place, node in living if place.host == host], power=True)
+        live_nodes = self._live_nodes()
+        if live_nodes:
+            host = self._rng.choice(live_nodes)[0].host
+            self._coverage["power cut of a host"] += 1
+            self._kill_and_restart(
+                [(address, node) for address, node in live_nodes if address.host == host], power=True
+            )
 
-    def _kill(self, struck: list[tuple[Place, Node]], *, power: bool = False) -> None:
+    def _kill_and_restart(self, victims: list[tuple[SimAddress, SimNode]], *, power: bool = False) -> None:
         """Kill the processes at the same time, and restart them in random order."""
         rng = self._rng
-        if not struck:
+        if not victims:
             return
-        for place in self._strike_all(struck):
-            if power and place.disk is not None:
-                self._lose_end(place)
-        most_ms = rng.choice((50, 1_000, 8_000))
-        away = rng.choice(struck)[0] if len(struck) > 1 and rng.random() < 0.3 else None
-        for place, _ in struck:
-            if place is away:
-                self._seen["node stayed down"] += 1
+        for address in self._kill_all(victims):
+            if power and address.disk is not None:
+                self._lose_unsynced(address)
+        max_ms = rng.choice((50, 1_000, 8_000))
+        absent = rng.choice(victims)[0] if len(victims) > 1 and rng.random() < 0.3 else None
+        for address, _ in victims:
+            if address is absent:
+                self._coverage["node stayed down"] += 1
                 continue
-            self._later_ms(rng.randint(1, most_ms), lambda place=place: self._start_again(place))  # type: ignore[misc]
+            self._call_later_ms(rng.randint(1, max_ms), lambda address=address: self._restart(address))  # type: ignore[misc]
 
-    def _strike_all(self, struck: list[tuple[Place, Node]]) -> list[Place]:
-        outside = self._stage.outside
-        if len(struck) == len(self._living()) and outside is not None:
-            self._seen["clean blackout"] += outside.blackout([node for _, node in struck])
-        for _, node in struck:
-            node.end(killed=True)
-        return [place for place, _ in struck]
+    def _kill_all(self, victims: list[tuple[SimAddress, SimNode]]) -> list[SimAddress]:
+        cluster_checker = self._simulation.cluster_checker
+        if len(victims) == len(self._live_nodes()) and cluster_checker is not None:
+            self._coverage["clean blackout"] += cluster_checker.on_blackout([node for _, node in victims])
+        for _, node in victims:
+            node.exit(killed=True)
+        return [address for address, _ in victims]
 
-    def _lose_end(self, place: Place) -> None:
+    def _lose_unsynced(self, address: SimAddress) -> None:
         """Discard a random tail of the unsynced writes on an address's disk."""
-        disk = place.disk
+        disk = address.disk
         assert disk is not None
-        since_us = disk.lose(self._rng.randint(0, disk.unsynced_count))
+        since_us = disk.lose_unsynced(self._rng.randint(0, disk.unsynced_count))
         disk.sync()
         if since_us is not None and disk.level == "process":
-            self._seen["unsynced writes lost"] += 1
-            self._stage.remains.lose(place.name, self._stage.now_us, since_us)
+            self._coverage["unsynced writes lost"] += 1
+            self._simulation.disk_history.record_loss(address.name, self._simulation.now_us, since_us)
 
-    def _start_again(self, place: Place) -> None:
+    def _restart(self, address: SimAddress) -> None:
         if not self._healed:
-            self._begin(place)
+            self._start_if_down(address)
 
-    def _begin(self, place: Place) -> None:
-        if place.living is not None:
+    def _start_if_down(self, address: SimAddress) -> None:
+        if address.live_node is not None:
             return
-        self._seen["restart from a journal"] += place.disk is not None
-        self._stage.start_at(place)
+        self._coverage["restart from a journal"] += address.disk is not None
+        self._simulation.start_at(address)
 
     # --- disks ----------------------------------------------------------------------------------------------------
 
-    def _slow(self) -> None:
-        place = self._some_with_disk()
-        if place is not None and place.disk is not None:
-            disk = place.disk
+    def _slow_disk(self) -> None:
+        address = self._pick_address_with_disk()
+        if address is not None and address.disk is not None:
+            disk = address.disk
             disk.is_slow = True
-            self._seen["disk slow"] += 1
-            self._later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_slow", False))
+            self._coverage["disk slow"] += 1
+            self._call_later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_slow", False))
 
-    def _full(self) -> None:
-        place = self._some_with_disk()
-        if place is not None and place.disk is not None:
-            disk = place.disk
+    def _fill_disk(self) -> None:
+        address = self._pick_address_with_disk()
+        if address is not None and address.disk is not None:
+            disk = address.disk
             disk.is_full = True
             disk.reserve = min(disk.reserve, self._rng.choice((0, 5, 200)))
-            self._later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_full", False))
+            self._call_later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_full", False))
 
-    def _fail(self) -> None:
+    def _fail_next_sync(self) -> None:
         """Make a disk's next sync fail. Its unsynced data may be lost, and its node shuts itself down."""
-        place = self._some_with_disk()
-        if place is not None and place.disk is not None and not place.disk.fails:
-            place.disk.fails = True
-            self._look_if_unused(place, place.disk)
+        address = self._pick_address_with_disk()
+        if address is not None and address.disk is not None and not address.disk.fails:
+            address.disk.fails = True
+            self._repair_when_unused(address, address.disk)
 
-    def _look_if_unused(self, place: Place, disk: Disk) -> None:
+    def _repair_when_unused(self, address: SimAddress, disk: SimDisk) -> None:
         """Wait until no process uses a failed disk, then repair the disk and restart the node.
 
         A process may exit before it notices the failure. Its replacement then writes to the disk, and those writes must
@@ -224,20 +226,20 @@ class Outages:
         """
         if self._healed:
             return
-        if place.living is not None:
-            self._later_ms(100, lambda: self._look_if_unused(place, disk))
+        if address.live_node is not None:
+            self._call_later_ms(100, lambda: self._repair_when_unused(address, disk))
             return
         disk.fails = False
-        self._lose_end(place)
-        self._later_ms(self._rng.randint(10, 5_000), lambda: self._start_again(place))
+        self._lose_unsynced(address)
+        self._call_later_ms(self._rng.randint(10, 5_000), lambda: self._restart(address))
 
-    def _damage(self) -> None:
+    def _damage_journal(self) -> None:
         """Kill a process and make a part of its journal unreadable."""
-        place = self._some_with_disk()
-        if place is None or place.disk is None or place.living is None:
+        address = self._pick_address_with_disk()
+        if address is None or address.disk is None or address.live_node is None:
             return
-        place.living.end(killed=True)
-        self._seen["journal damaged"] += 1
-        place.disk.spoil(self._rng, NodeId(self._rng.randbytes(16)))
-        self._stage.remains.lose(place.name, self._stage.now_us)
-        self._later_ms(self._rng.randint(1, 3_000), lambda: self._start_again(place))
+        address.live_node.exit(killed=True)
+        self._coverage["journal damaged"] += 1
+        address.disk.corrupt(self._rng, NodeId(self._rng.randbytes(16)))
+        self._simulation.disk_history.record_loss(address.name, self._simulation.now_us)
+        self._call_later_ms(self._rng.randint(1, 3_000), lambda: self._restart(address))

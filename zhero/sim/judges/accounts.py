@@ -42,15 +42,15 @@ from ...core.schema.values import (
     occurrence_id,
     step_id,
 )
-from ..processes.node import Node
-from ..story import Step
+from ..processes.node import SimNode
+from ..story import TraceStep
 
-Open = tuple[Node, Caller]
+PendingCallKey = tuple[SimNode, Caller]
 """The node that received a call, and the caller that made it."""
 
 
 @dataclass(slots=True)
-class Ran:
+class ObservedRun:
     """One run that an executor actually started.
 
     Attributes:
@@ -60,9 +60,9 @@ class Ran:
     """
 
     run: Run
-    node: Node
+    node: SimNode
     at_us: int
-    homes: list[Node]
+    primaries: list[SimNode]
     ended_us: int = 0
     report: RunReport | None = None
 
@@ -72,12 +72,12 @@ class Ran:
 
 
 @dataclass(slots=True)
-class Asked:
+class ObservedEnqueue:
     """One enqueue call for a job, as received by one node."""
 
     call: Enqueue
     params: bytes
-    node: Node
+    node: SimNode
     at_us: int
 
 
@@ -85,13 +85,13 @@ class Asked:
 class ObservedFinish:
     """One event in which a node announced that a job had finished."""
 
-    fact: JobFinished
-    node: Node
+    event: JobFinished
+    node: SimNode
     at_us: int
 
 
 @dataclass(slots=True)
-class Account:
+class JobHistory:
     """Everything observed about one job. Timestamps are in true microseconds, and 0 means never.
 
     Attributes:
@@ -121,20 +121,20 @@ class Account:
     scope: Scope
     parent: JobId = NO_JOB
     number: int = 0
-    asked: list[Asked] = field(default_factory=list[Asked])
-    acceptor: Node | None = None
+    enqueues: list[ObservedEnqueue] = field(default_factory=list[ObservedEnqueue])
+    acceptor: SimNode | None = None
     accepted_us: int = 0
-    pending: int = 0
-    ran: list[Ran] = field(default_factory=list[Ran])
-    ended: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
-    cancel_asked_us: int = 0
+    pending_count: int = 0
+    runs: list[ObservedRun] = field(default_factory=list[ObservedRun])
+    finishes: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
+    cancel_requested_us: int = 0
     cancelled_us: int = 0
     revived_us: int = 0
-    revival_asked_us: int = 0
-    revivals_open: set[Open] = field(default_factory=set[Open])
+    revival_requested_us: int = 0
+    pending_revivals: set[PendingCallKey] = field(default_factory=set[PendingCallKey])
     revivals_us: list[int] = field(default_factory=list[int])
     moved_count: int = 0
-    told_us: int = 0
+    replied_us: int = 0
     recorded_us: int = 0
     flow: JobId = NO_JOB
     needs: tuple[JobId, ...] = ()
@@ -143,36 +143,41 @@ class Account:
     @property
     def has_succeeded(self) -> bool:
         """Whether any run of the job has succeeded."""
-        return any(ran.report is not None and ran.report.disposition is Disposition.DONE for ran in self.ran)
+        return any(
+            run_record.report is not None and run_record.report.disposition is Disposition.DONE
+            for run_record in self.runs
+        )
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether a node has announced that the job finished, and the job has not been revived since."""
-        return bool(self.ended) and self.ended[-1].at_us >= self.revived_us
+        return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
 
-    def is_revived_for(self, instants_us: Iterable[int]) -> bool:
+    def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
         """Return whether there is one revival for each of the timestamps that follow the first revival."""
         if not self.revivals_us:
             return False
-        return sum(at_us >= self.revivals_us[0] for at_us in instants_us) <= len(self.revivals_us)
+        return sum(at_us >= self.revivals_us[0] for at_us in timestamps_us) <= len(self.revivals_us)
 
     @property
-    def held_us(self) -> int:
+    def stored_since_us(self) -> int:
         """The earliest time at which a node may have stored the accepted job, or 0 if it was never accepted."""
-        return min(self.accepted_us, *(asked.at_us for asked in self.asked)) if self.asked else self.accepted_us
+        return (
+            min(self.accepted_us, *(enqueue.at_us for enqueue in self.enqueues)) if self.enqueues else self.accepted_us
+        )
 
     @property
-    def is_low(self) -> bool:
+    def is_low_priority(self) -> bool:
         """Whether the job was enqueued with a negative priority."""
-        return any((asked.call.priority or 0) < 0 for asked in self.asked)
+        return any((enqueue.call.priority or 0) < 0 for enqueue in self.enqueues)
 
     @property
-    def places(self) -> list[Node]:
+    def enqueue_nodes(self) -> list[SimNode]:
         """The processes that received an enqueue call for the job."""
-        return list(dict.fromkeys(asked.node for asked in self.asked))
+        return list(dict.fromkeys(enqueue.node for enqueue in self.enqueues))
 
 
-class Accounts:
+class JobHistories:
     """The histories of all jobs in one simulation.
 
     Args:
@@ -181,79 +186,81 @@ class Accounts:
         coverage: The simulation's coverage counters.
     """
 
-    def __init__(self, specs: Iterable[TaskSpec], backups: int, seen: Counter[str]) -> None:
-        self._seen = seen
+    def __init__(self, specs: Iterable[TaskSpec], backups: int, coverage: Counter[str]) -> None:
+        self._coverage = coverage
         self._specs = {spec.name: spec for spec in specs}
         self._backups = backups
-        self.jobs: dict[JobId, Account] = {}
-        self.open: dict[Open, tuple[Call, int]] = {}  # calls without a reply, each with its start time
-        self.wholes: dict[str, list[Account]] = {}  # task -> its enqueued broadcasts
-        self.ends_in_step: list[Account] = []
+        self.jobs: dict[JobId, JobHistory] = {}
+        self.pending_calls: dict[
+            PendingCallKey, tuple[Call, int]
+        ] = {}  # calls without a reply, each with its start time
+        self.broadcasts: dict[str, list[JobHistory]] = {}  # task -> its enqueued broadcasts
+        self.finished_in_step: list[JobHistory] = []
         self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists
         self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
-        self._rounds: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
+        self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
-    def after(self, node: Node, step: Step) -> list[tuple[Caller, Call, int, Answer]]:
+    def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
         """Record the calls, entries, events and replies of a step.
 
         Returns:
             The caller, call, call time and reply of each call that was answered in the step.
         """
-        self.ends_in_step.clear()
-        for asker, call in step.calls:
+        self.finished_in_step.clear()
+        for caller, call in step.calls:
             if isinstance(call, AbandonRequest):
                 continue
-            self.open[node, asker] = (call, step.at_us)
+            self.pending_calls[node, caller] = (call, step.at_us)
             if isinstance(call, Enqueue):
-                self._on_asked(node, call, step.at_us)
+                self._on_enqueue(node, call, step.at_us)
                 continue
             if isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
             elif isinstance(call, RetryDeadLetter):
                 self.revived.add(call.job)
             if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
-                account = self.jobs[call.job]
+                history = self.jobs[call.job]
                 if isinstance(call, RetryDeadLetter):
                     # Retrying a workflow also revives its failed steps.
-                    for one in (account, *[self.jobs[it] for it in account.steps]):
-                        one.revival_asked_us = step.at_us
-                        one.revivals_open.add((node, asker))
+                    for target in (history, *[self.jobs[step_job] for step_job in history.steps]):
+                        target.revival_requested_us = step.at_us
+                        target.pending_revivals.add((node, caller))
                 else:
-                    account.cancel_asked_us = account.cancel_asked_us or step.at_us
+                    history.cancel_requested_us = history.cancel_requested_us or step.at_us
         for _, entry in step.entries:
             if isinstance(entry, ScheduleAdvanced):
-                self._rounds.setdefault(entry.header.task, {})[entry.job] = entry.number
+                self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Revived) and entry.job in self.jobs:
-                account = self.jobs[entry.job]
-                account.revivals_us.append(step.at_us)
-                if account.revivals_open:
-                    account.revival_asked_us = step.at_us
+                history = self.jobs[entry.job]
+                history.revivals_us.append(step.at_us)
+                if history.pending_revivals:
+                    history.revival_requested_us = step.at_us
             if isinstance(entry, Imported):
                 for job in entry.chunk.jobs:
                     if job in self.jobs:
                         self.jobs[job].moved_count += 1
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, JobFinished):
-                self._on_ended(node, effect.event, step.at_us)
+                self._on_job_finished(node, effect.event, step.at_us)
         answered: list[tuple[Caller, Call, int, Answer]] = []
-        for asker, answers in step.answers().items():
-            call_of = self.open.get((node, asker))
-            if call_of is None:
+        for caller, answers in step.answers().items():
+            pending_call = self.pending_calls.get((node, caller))
+            if pending_call is None:
                 continue
-            call, since_us = call_of
+            call, since_us = pending_call
             for answer in answers:
-                answered.append((asker, call, since_us, answer))
+                answered.append((caller, call, since_us, answer))
                 if isinstance(call, RetryDeadLetter) and call.job in self.jobs:
                     for job in (call.job, *self.jobs[call.job].steps):
-                        self.jobs[job].revivals_open.discard((node, asker))
+                        self.jobs[job].pending_revivals.discard((node, caller))
                 self._on_answer(node, call, since_us, answer, step.at_us)
-            if isinstance(asker, int):
+            if isinstance(caller, int):
                 # Only local calls are removed: a client may resend a request and get another reply.
-                del self.open[node, asker]
+                del self.pending_calls[node, caller]
         return answered
 
-    def _on_asked(self, node: Node, call: Enqueue, at_us: int) -> None:
+    def _on_enqueue(self, node: SimNode, call: Enqueue, at_us: int) -> None:
         spec = self._specs.get(call.task)
         if spec is None:
             return  # an unknown task, perhaps from corrupted bytes that still decode as a call
@@ -261,131 +268,133 @@ class Accounts:
             return  # the call starts a schedule, whose jobs are occurrences
         scope = spec.scope
         for job, params in call.jobs:
-            account = self.jobs.get(job)
-            if account is None:
-                account = self.jobs[job] = Account(job, call.task, scope)
+            history = self.jobs.get(job)
+            if history is None:
+                history = self.jobs[job] = JobHistory(job, call.task, scope)
                 if scope == "all":
-                    self.wholes.setdefault(call.task, []).append(account)
-            account.asked.append(Asked(call, params, node, at_us))
-            account.pending += 1
-            account.steps = tuple([step_id(job, new.step.number) for new in call.steps])
-        for job, new in zip(_steps_of(call), call.steps, strict=True):
-            account = self.jobs.get(job)
-            if account is None:
-                account = self.jobs[job] = Account(job, new.task, "any", flow=call.jobs[0][0])
-                needs = () if new.step.always else new.step.needs
-                account.needs = tuple([step_id(account.flow, number) for number in needs])
-            account.asked.append(Asked(call, new.params, node, at_us))
-            account.pending += 1
+                    self.broadcasts.setdefault(call.task, []).append(history)
+            history.enqueues.append(ObservedEnqueue(call, params, node, at_us))
+            history.pending_count += 1
+            history.steps = tuple([step_id(job, new_step.step.number) for new_step in call.steps])
+        for job, new_step in zip(_step_ids(call), call.steps, strict=True):
+            history = self.jobs.get(job)
+            if history is None:
+                history = self.jobs[job] = JobHistory(job, new_step.task, "any", flow=call.jobs[0][0])
+                needs = () if new_step.step.always else new_step.step.needs
+                history.needs = tuple([step_id(history.flow, number) for number in needs])
+            history.enqueues.append(ObservedEnqueue(call, new_step.params, node, at_us))
+            history.pending_count += 1
 
-    def _on_answer(self, node: Node, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
+    def _on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
         if isinstance(call, Enqueue):
-            for job in (*[job for job, _ in call.jobs], *_steps_of(call)):
-                account = self.jobs.get(job)
-                if account is None:
+            for job in (*[job for job, _ in call.jobs], *_step_ids(call)):
+                history = self.jobs.get(job)
+                if history is None:
                     continue
                 if isinstance(answer, Accepted) or not isinstance(answer, Refused):
-                    account.acceptor, account.accepted_us = account.acceptor or node, account.accepted_us or at_us
+                    history.acceptor, history.accepted_us = history.acceptor or node, history.accepted_us or at_us
                 elif answer.reason is not Refusal.NOT_ACCEPTED:
-                    account.pending -= 1
+                    history.pending_count -= 1
         elif isinstance(answer, JobResult) and answer.job in self.jobs:
-            self.jobs[answer.job].told_us = at_us
+            self.jobs[answer.job].replied_us = at_us
         elif isinstance(call, (CancelJob, RetryDeadLetter)) and answer == ActionResult(True) and call.job in self.jobs:
-            account = self.jobs[call.job]
+            history = self.jobs[call.job]
             if isinstance(call, CancelJob):
-                account.cancelled_us = at_us
+                history.cancelled_us = at_us
             else:
-                account.revived_us = since_us  # the job may already have run when the reply arrives
+                history.revived_us = since_us  # the job may already have run when the reply arrives
         elif isinstance(call, DiscardDeadLetter) and answer == ActionResult(True) and call.job in self.jobs:
             self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
 
-    def _on_ended(self, node: Node, fact: JobFinished, at_us: int) -> None:
-        account = self.jobs.get(fact.job)
-        if account is not None:
-            account.ended.append(ObservedFinish(fact, node, at_us))
-            self.ends_in_step.append(account)
+    def _on_job_finished(self, node: SimNode, event: JobFinished, at_us: int) -> None:
+        history = self.jobs.get(event.job)
+        if history is not None:
+            history.finishes.append(ObservedFinish(event, node, at_us))
+            self.finished_in_step.append(history)
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
-    def of(self, run: Run, node: Node) -> Account | None:
+    def get_or_create(self, run: Run, node: SimNode) -> JobHistory | None:
         """Return the history of a starting run's job, or None if no call or schedule explains the job."""
-        account = self.jobs.get(run.job)
-        if account is not None:
-            return account
+        history = self.jobs.get(run.job)
+        if history is not None:
+            return history
         header, number = run.header, run.number
         # the occurrence number may have been lost with the damaged data
-        if not number and self._seen["journal damaged"]:
-            number = self._rounds.get(header.task, {}).get(run.job, 0)
+        if not number and self._coverage["journal damaged"]:
+            number = self._occurrences.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
         if not number or run.job != occurrence_id(header.task, number):
-            whole = self._whole_of(run, node)
-            if whole is None:
+            broadcast = self._find_broadcast(run, node)
+            if broadcast is None:
                 return None
-            parent = whole
-        account = self.jobs[run.job] = Account(run.job, header.task, header.scope, parent, number)
+            parent = broadcast
+        history = self.jobs[run.job] = JobHistory(run.job, header.task, header.scope, parent, number)
         if parent and number and parent not in self.jobs:
-            self.jobs[parent] = Account(parent, header.task, header.scope, number=number)
-        return account
+            self.jobs[parent] = JobHistory(parent, header.task, header.scope, number=number)
+        return history
 
-    def _whole_of(self, run: Run, node: Node) -> JobId | None:
+    def _find_broadcast(self, run: Run, node: SimNode) -> JobId | None:
         """Return the id of the broadcast that a run is a child job of, or None.
 
         A revived child job may run on a different member than the one it was created for.
         """
         task, number = run.header.task, run.number
-        wholes = [account.job for account in reversed(self.wholes.get(task, []))]
+        broadcasts = [history.job for history in reversed(self.broadcasts.get(task, []))]
         if number:
-            wholes.insert(0, occurrence_id(task, number))
-        elif self._seen["journal damaged"]:  # the occurrence number may have been lost with the damaged data
-            wholes += self._rounds.get(task, {})
-        self._members[node.life.node] = None
-        members = [node.life.node]
+            broadcasts.insert(0, occurrence_id(task, number))
+        elif self._coverage["journal damaged"]:  # the occurrence number may have been lost with the damaged data
+            broadcasts += self._occurrences.get(task, {})
+        self._members[node.incarnation.node] = None
+        members = [node.incarnation.node]
         if run.job in self.revived:
             members += self._members
-            wholes += [account.job for account in self.jobs.values() if account.task == task and account.number]
+            broadcasts += [history.job for history in self.jobs.values() if history.task == task and history.number]
         for member in members:
-            for whole in wholes:
-                if child_job_id(whole, member) == run.job:
-                    return whole
+            for broadcast in broadcasts:
+                if child_job_id(broadcast, member) == run.job:
+                    return broadcast
         return None
 
-    def began(self, account: Account, run: Run, node: Node, homes: list[Node], at_us: int) -> None:
-        account.ran.append(Ran(run, node, at_us, homes))
+    def record_run_start(
+        self, history: JobHistory, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
+    ) -> None:
+        history.runs.append(ObservedRun(run, node, at_us, primaries))
 
-    def ended(self, run: Run, node: Node, report: RunReport, at_us: int) -> None:
-        account = self.jobs.get(run.job)
-        for ran in reversed(account.ran if account is not None else []):
-            if ran.run is run and ran.node is node:
-                ran.ended_us, ran.report = at_us, report
+    def record_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
+        history = self.jobs.get(run.job)
+        for run_record in reversed(history.runs if history is not None else []):
+            if run_record.run is run and run_record.node is node:
+                run_record.ended_us, run_record.report = at_us, report
                 return
 
-    def backups(self, account: Account) -> int:
+    def backups(self, history: JobHistory) -> int:
         """Return the number of backups that a job requires."""
-        asked = self._specs[account.task].backups
-        return self._backups if asked is None else asked
+        requested = self._specs[history.task].backups
+        return self._backups if requested is None else requested
 
-    def on_written(self, node: Node, persists: Iterable[Persist], at_us: int) -> None:
+    def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
         """Record the job completions that a node's journal has stored for its own shards."""
         assert node.disk is not None
         for persist in persists:
             for step in persist.ops:
-                if not isinstance(step, AppendToSegment) or not node.disk.is_home(step.segment):
+                if not isinstance(step, AppendToSegment) or not node.disk.is_primary(step.segment):
                     continue
                 for entry in step.entries:
                     for job in entry.jobs if isinstance(entry, Done) else ():
                         if job in self.jobs:
                             self.jobs[job].recorded_us = at_us
 
-    def asked_for(self) -> Iterator[Account]:
+    def enqueued_jobs(self) -> Iterator[JobHistory]:
         """Return the jobs that a caller enqueued, which excludes occurrences and child jobs."""
-        return (account for account in self.jobs.values() if account.asked)
+        return (history for history in self.jobs.values() if history.enqueues)
 
 
-def _steps_of(call: Enqueue) -> list[JobId]:
+def _step_ids(call: Enqueue) -> list[JobId]:
     """Return the job ids of a workflow's steps, or an empty list if the call is not for a workflow."""
-    return [step_id(call.jobs[0][0], new.step.number) for new in call.steps]
+    return [step_id(call.jobs[0][0], new_step.step.number) for new_step in call.steps]
 
 
-def goes_on(report: RunReport | None) -> bool:
+def runs_again(report: RunReport | None) -> bool:
     """Return whether a report requests another run, by a retry or a snooze."""
     return report is not None and report.disposition in (Disposition.RETRY, Disposition.SNOOZE)

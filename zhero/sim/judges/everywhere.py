@@ -11,39 +11,45 @@ from collections import Counter
 
 from ...core.schema.requests import Answer, JobResult
 from ...core.schema.values import JobId, Status, child_job_id
-from ..processes.node import Node
-from ..story import BrokenPromise
-from .accounts import Account, Accounts
-from .troubles import Troubles
+from ..processes.node import SimNode
+from ..story import InvariantViolation
+from .accounts import JobHistories, JobHistory
+from .troubles import FaultHistory
 
-_SETTLED_US = 3_000_000
+_PROPAGATION_US = 3_000_000
 """The time after which every node knows of a new member and its tasks."""
 
 
-class Everywhere:
+class BroadcastChecker:
     """A checker that verifies that broadcasts reach every eligible member (P5)."""
 
-    def __init__(self, accounts: Accounts, troubles: Troubles, seen: Counter[str]) -> None:
-        self._accounts = accounts
-        self._troubles = troubles
-        self._seen = seen
+    def __init__(self, histories: JobHistories, fault_history: FaultHistory, coverage: Counter[str]) -> None:
+        self._histories = histories
+        self._fault_history = fault_history
+        self._coverage = coverage
 
-    def on_end(self, node: Node, account: Account, at_us: int) -> None:
+    def on_job_finished(self, node: SimNode, history: JobHistory, at_us: int) -> None:
         """Check that every eligible member ran its child job of a finished broadcast.
 
         Raises:
             InvariantViolation: A member was left out.
         """
-        began_us = account.held_us
-        if account.cancel_asked_us or not began_us or self._troubles.any(began_us - _SETTLED_US):
+        since_us = history.stored_since_us
+        if (
+            history.cancel_requested_us
+            or not since_us
+            or self._fault_history.find_any_fault(since_us - _PROPAGATION_US)
+        ):
             return
-        members = self._sure(node, account, began_us - _SETTLED_US)
+        members = self._required_members(node, history, since_us - _PROPAGATION_US)
         for member in members:
-            part = self._accounts.jobs.get(child_job_id(account.job, member.life.node))
-            if part is None or not part.ran:
-                raise BrokenPromise(f"P5: {member.place} did not run its child job of the broadcast", account.job)
-        self._seen["broadcast"] += 1
-        self._seen["broadcast to several members"] += len(members) > 1
+            child = self._histories.jobs.get(child_job_id(history.job, member.incarnation.node))
+            if child is None or not child.runs:
+                raise InvariantViolation(
+                    f"P5: {member.address} did not run its child job of the broadcast", history.job
+                )
+        self._coverage["broadcast"] += 1
+        self._coverage["broadcast to several members"] += len(members) > 1
 
     def on_answer(self, answer: Answer, at_us: int) -> None:
         """Check the per-member results in a reply about a finished broadcast.
@@ -53,38 +59,47 @@ class Everywhere:
         """
         if not isinstance(answer, JobResult) or answer.children is None:
             return
-        account = self._accounts.jobs.get(answer.job)
-        if account is None or not account.accepted_us or not account.ended:
+        history = self._histories.jobs.get(answer.job)
+        if history is None or not history.accepted_us or not history.finishes:
             return
-        told = {part.member.incarnation.node: part.outcome.status for part in answer.children}
-        for member in self._sure(account.ended[-1].node, account, account.held_us - _SETTLED_US):
-            if member.life.node not in told:
-                raise BrokenPromise(f"P5: {member.place} is missing from the broadcast's results", answer.job)
-            if told[member.life.node] is Status.SKIPPED and not account.number and self._ran(account, member):
-                raise BrokenPromise(f"P5: {member.place} is reported as skipped, but it ran the job", answer.job)
+        statuses = {child.member.incarnation.node: child.outcome.status for child in answer.children}
+        for member in self._required_members(
+            history.finishes[-1].node, history, history.stored_since_us - _PROPAGATION_US
+        ):
+            if member.incarnation.node not in statuses:
+                raise InvariantViolation(f"P5: {member.address} is missing from the broadcast's results", answer.job)
+            if (
+                statuses[member.incarnation.node] is Status.SKIPPED
+                and not history.number
+                and self._has_run(history, member)
+            ):
+                raise InvariantViolation(f"P5: {member.address} is reported as skipped, but it ran the job", answer.job)
 
-    def _ran(self, account: Account, member: Node) -> bool:
-        part = self._accounts.jobs.get(child_job_id(account.job, member.life.node))
-        return part is not None and bool(part.ran)
+    def _has_run(self, history: JobHistory, member: SimNode) -> bool:
+        child = self._histories.jobs.get(child_job_id(history.job, member.incarnation.node))
+        return child is not None and bool(child.runs)
 
-    def _sure(self, home: Node, account: Account, since_us: int) -> list[Node]:
+    def _required_members(self, primary: SimNode, history: JobHistory, since_us: int) -> list[SimNode]:
         """Return the members that were known to the broadcast's primaries and able to run it ever since `since_us`."""
-        homes = [home] if account.acceptor is None else [home, account.acceptor]
+        primaries = [primary] if history.acceptor is None else [primary, history.acceptor]
         return [
             member
-            for member in self._troubles.processes
-            if 0 <= member.joined_us <= since_us
-            and all(member is one or self._troubles.met_us(one, member) <= since_us for one in homes)
-            and not (member.is_over or member.notes.leaving or member.loop.stands_still)
-            and member.notes.changed_us <= since_us
-            and account.task in member.notes.specs
-            and member.notes.capacity > 0
-            and child_job_id(account.job, member.life.node) not in self._accounts.cancelled
-            and not self._older_part(account.job, member)
-            and not self._troubles.excuse([member], since_us)
+            for member in self._fault_history.processes
+            if 0 <= member.joined_at_us <= since_us
+            and all(
+                member is candidate or self._fault_history.met_at_us(candidate, member) <= since_us
+                for candidate in primaries
+            )
+            and not (member.has_exited or member.observed.is_leaving or member.loop.appears_dead)
+            and member.observed.changed_at_us <= since_us
+            and history.task in member.observed.specs
+            and member.observed.capacity > 0
+            and child_job_id(history.job, member.incarnation.node) not in self._histories.cancelled
+            and not self._ran_older_child(history.job, member)
+            and not self._fault_history.find_fault([member], since_us)
         ]
 
-    def _older_part(self, job: JobId, member: Node) -> bool:
+    def _ran_older_child(self, job: JobId, member: SimNode) -> bool:
         """Return whether the member ran a child of an earlier broadcast with this id, which may still be live."""
-        part = self._accounts.jobs.get(child_job_id(job, member.life.node))
-        return part is not None and len(part.ran) > 1 and part.revived_us > 0
+        child = self._histories.jobs.get(child_job_id(job, member.incarnation.node))
+        return child is not None and len(child.runs) > 1 and child.revived_us > 0

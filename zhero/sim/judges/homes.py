@@ -15,79 +15,79 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...core.schema.values import JobId, NodeId
-from ..processes.node import Node
-from ..story import BrokenPromise
-from ..surroundings.wires import Ways
+from ..processes.node import SimNode
+from ..story import InvariantViolation
+from ..surroundings.wires import SimRoutes
 
-LASTS_US = 3_000_000
-LOOK_US = 250_000
+TOLERATED_US = 3_000_000
+CHECK_INTERVAL_US = 250_000
 
 
-class Placement:
+class PrimaryChecker:
     """A checker that detects deadlocked primaries and jobs with two primaries."""
 
-    def __init__(self, ways: Ways) -> None:
-        self._ways = ways
-        self._look_us = 0
+    def __init__(self, routes: SimRoutes) -> None:
+        self._routes = routes
+        self._next_check_us = 0
         self._since_us: dict[tuple[str, ...], int] = {}
 
-    def check(self, processes: Iterable[Node], now_us: int) -> None:
+    def check(self, processes: Iterable[SimNode], now_us: int) -> None:
         """Inspect all nodes, unless the last inspection was less than `CHECK_INTERVAL_US` ago.
 
         Raises:
             InvariantViolation: A wait cycle or a duplicate primary has lasted too long.
         """
-        if now_us < self._look_us:
+        if now_us < self._next_check_us:
             return
-        self._look_us = now_us + LOOK_US
-        living = [node for node in processes if not node.is_over and node.loop.turns]
-        if self._ways.cuts or len(living) < 2:
+        self._next_check_us = now_us + CHECK_INTERVAL_US
+        live_nodes = [node for node in processes if not node.has_exited and node.loop.is_running]
+        if self._routes.cuts or len(live_nodes) < 2:
             self._since_us.clear()
             return
         found: dict[tuple[str, ...], JobId | None] = {}
-        circle = _circle(living)
-        if circle:
-            found["P6: primaries wait for each other:", *circle] = None
-        found |= _doubles(living)
-        self._since_us = {what: self._since_us.get(what, now_us) for what in found}
-        for what, since_us in self._since_us.items():
-            if now_us - since_us >= LASTS_US:
-                jobs = [job for job in (found[what],) if job is not None]
-                raise BrokenPromise(f"{' '.join(what)}, since {since_us / 1000:.0f} ms", *jobs)
+        cycle = _find_wait_cycle(live_nodes)
+        if cycle:
+            found["P6: primaries wait for each other:", *cycle] = None
+        found |= _find_duplicate_primaries(live_nodes)
+        self._since_us = {finding: self._since_us.get(finding, now_us) for finding in found}
+        for finding, since_us in self._since_us.items():
+            if now_us - since_us >= TOLERATED_US:
+                jobs = [job for job in (found[finding],) if job is not None]
+                raise InvariantViolation(f"{' '.join(finding)}, since {since_us / 1000:.0f} ms", *jobs)
 
 
-def _circle(living: list[Node]) -> list[str]:
+def _find_wait_cycle(live_nodes: list[SimNode]) -> list[str]:
     """Return the addresses of primaries that wait for each other in a cycle, or an empty list."""
-    places = {node.life.node: node.place for node in living}
+    addresses = {node.incarnation.node: node.address for node in live_nodes}
     waits: dict[NodeId, list[NodeId]] = {}
-    for node in living:
-        for one, other in node.engine.wait_edges():
-            if one in places and other in places and one != other:
-                waits.setdefault(one, []).append(other)
+    for node in live_nodes:
+        for waiter, awaited in node.engine.wait_edges():
+            if waiter in addresses and awaited in addresses and waiter != awaited:
+                waits.setdefault(waiter, []).append(awaited)
     for first in waits:
         path = [first]
-        while (after := waits.get(path[-1])) is not None:
-            if after[0] in path:
-                return sorted(places[it] for it in path[path.index(after[0]) :])
-            path.append(after[0])
+        while (awaited_ids := waits.get(path[-1])) is not None:
+            if awaited_ids[0] in path:
+                return sorted(addresses[node_id] for node_id in path[path.index(awaited_ids[0]) :])
+            path.append(awaited_ids[0])
     return []
 
 
-def _doubles(living: list[Node]) -> dict[tuple[str, ...], JobId | None]:
+def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...], JobId | None]:
     """Return each pair of nodes that are both primary for one job, with an example of such a job."""
-    homes: dict[JobId, Node] = {}
+    primaries: dict[JobId, SimNode] = {}
     found: dict[tuple[str, ...], JobId | None] = {}
-    for node in living:
+    for node in live_nodes:
         for log in node.engine.shards:
             for job in () if log.is_frozen else log.shard.live():
-                other = homes.setdefault(job, node)
-                if other is not node and _know_one_another(node, other):
-                    found["P2: a job has two primaries:", *sorted((node.place, other.place))] = job
+                other = primaries.setdefault(job, node)
+                if other is not node and _know_each_other(node, other):
+                    found["P2: a job has two primaries:", *sorted((node.address, other.address))] = job
     return found
 
 
-def _know_one_another(one: Node, other: Node) -> bool:
+def _know_each_other(first: SimNode, second: SimNode) -> bool:
     return all(
-        after.life in {status.member.incarnation for status in before.engine.members(before.clock.ms())}
-        for before, after in ((one, other), (other, one))
+        peer.incarnation in {status.member.incarnation for status in viewer.engine.members(viewer.clock.now_ms())}
+        for viewer, peer in ((first, second), (second, first))
     )

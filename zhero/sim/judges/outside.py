@@ -18,98 +18,100 @@ from ...core.schema.facts import Degraded, DiskFull, JobRetried, OwnerChanged, T
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.requests import Accepted, Enqueue
 from ...core.schema.values import Run, RunReport
-from ..processes.node import Node
-from ..scene import Scene
-from ..story import BrokenPromise, Step
-from ..surroundings.network import Network
-from ..workload import Kind
-from .accounts import Accounts
-from .everywhere import Everywhere
-from .homes import Placement
+from ..processes.node import SimNode
+from ..scene import Scenario
+from ..story import InvariantViolation, TraceStep
+from ..surroundings.network import SimNetwork
+from ..workload import SimTask
+from .accounts import JobHistories
+from .everywhere import BroadcastChecker
+from .homes import PrimaryChecker
 from .limits import LimitChecker
-from .losses import Losses
-from .patience import Patience
-from .promises import Promises
-from .remains import Remains
-from .rounds import Rounds
-from .sides import Sides
-from .told import Told
-from .troubles import Troubles
+from .losses import LossChecker
+from .patience import PreconditionChecker
+from .promises import RunChecker
+from .remains import DiskHistory
+from .rounds import OccurrenceChecker
+from .sides import QuorumChecker
+from .told import ReplyChecker
+from .troubles import FaultHistory
 
 
-class Outside:
+class ClusterChecker:
     """The combined checkers for a simulation that has several nodes or a disk."""
 
     def __init__(
         self,
-        kinds: Sequence[Kind],
-        limits: Limits,
-        scene: Scene,
-        network: Network,
-        seen: Counter[str],
-        remains: Remains,
+        sim_tasks: Sequence[SimTask],
+        limit_checker: Limits,
+        scenario: Scenario,
+        network: SimNetwork,
+        coverage: Counter[str],
+        disk_history: DiskHistory,
     ) -> None:
-        specs = [kind.spec for kind in kinds]
-        self.accounts = accounts = Accounts(specs, limits.backups, seen)
-        self.troubles = troubles = Troubles(network, remains)
-        self.promises = Promises(accounts, troubles, scene, limits, seen)
-        self.patience = Patience(accounts, troubles, scene)
-        self.rounds = Rounds(kinds, limits.backups, accounts, troubles, scene, seen)
-        self.everywhere = Everywhere(accounts, troubles, seen)
-        self.losses = Losses(accounts, troubles, seen)
-        self.told = Told(accounts, troubles, self.losses, scene, seen)
-        self.limits = LimitChecker(specs, accounts, troubles, scene, seen)
-        self.sides = Sides(limits, scene, network, seen)
-        self.homes = Placement(network.ways)
-        self._seen = seen
-        self._now_us = network.ways.now_us
-        self._owner: Node | None = None
-        self._full: dict[Node, None] = {}  # nodes that have reported a full disk
+        specs = [sim_task.spec for sim_task in sim_tasks]
+        self.histories = histories = JobHistories(specs, limit_checker.backups, coverage)
+        self.fault_history = fault_history = FaultHistory(network, disk_history)
+        self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
+        self.precondition_checker = PreconditionChecker(histories, fault_history, scenario)
+        self.occurrence_checker = OccurrenceChecker(
+            sim_tasks, limit_checker.backups, histories, fault_history, scenario, coverage
+        )
+        self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
+        self.loss_checker = LossChecker(histories, fault_history, coverage)
+        self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
+        self.limit_checker = LimitChecker(specs, histories, fault_history, scenario, coverage)
+        self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
+        self.primary_checker = PrimaryChecker(network.routes)
+        self._coverage = coverage
+        self._now_us = network.routes.now_us
+        self._owner: SimNode | None = None
+        self._full_disks: dict[SimNode, None] = {}  # nodes that have reported a full disk
 
-    def register(self, node: Node) -> None:
+    def register(self, node: SimNode) -> None:
         """Start tracking a new process."""
-        self.troubles.register(node)
+        self.fault_history.register(node)
 
-    def after(self, node: Node, step: Step) -> None:
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record one step of a node and run all checkers on it.
 
         Raises:
             InvariantViolation: A checker failed.
         """
-        self.troubles.after(node, step)
-        self.homes.check(self.troubles.processes, step.at_us)
+        self.fault_history.after_step(node, step)
+        self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
-        self.rounds.check_dues(node)
-        if step.what != "define" and not step.is_about_jobs:
+        self.occurrence_checker.check_due_times(node)
+        if step.method != "define" and not step.is_about_jobs:
             return
-        self.patience.after(node, step)
-        self.patience.check_orphans(node, step)
-        self.rounds.after(step)
+        self.precondition_checker.after_step(node, step)
+        self.precondition_checker.check_orphans(node, step)
+        self.occurrence_checker.after_step(step)
         # in that step, the node accepts the jobs that it held back
-        if node in self._full and step.what != "disk_has_room":
-            self._check_full(node, step)
-        for asker, call in step.calls:
-            self.told.on_call(node, asker, call)
-            self._seen["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
-            self._seen["enqueue before joining"] += isinstance(call, Enqueue) and not step.joined
-        answered = self.accounts.after(node, step)
-        self.limits.after(node, step)
-        for account in self.accounts.ends_in_step:
-            self.promises.on_end(account)
-            if account.scope == "all" and not account.parent and not account.number:
-                self.everywhere.on_end(node, account, step.at_us)
-        for asker, call, since_us, answer in answered:
-            self.told.on_answer(node, asker, call, since_us, answer)
-            self.everywhere.on_answer(answer, step.at_us)
+        if node in self._full_disks and step.method != "disk_has_room":
+            self._check_full_disk(node, step)
+        for caller, call in step.calls:
+            self.reply_checker.on_call(node, caller, call)
+            self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
+            self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
+        answered = self.histories.after_step(node, step)
+        self.limit_checker.after_step(node, step)
+        for history in self.histories.finished_in_step:
+            self.run_checker.on_job_finished(history)
+            if history.scope == "all" and not history.parent and not history.number:
+                self.broadcast_checker.on_job_finished(node, history, step.at_us)
+        for caller, call, since_us, answer in answered:
+            self.reply_checker.on_answer(node, caller, call, since_us, answer)
+            self.broadcast_checker.on_answer(answer, step.at_us)
             if isinstance(answer, Accepted):
-                self.patience.on_accepted(node, answer, step.at_us)
+                self.precondition_checker.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit):
-                self._count(node, effect.event)
+                self._count_event(node, effect.event)
                 if isinstance(effect.event, JobRetried):
-                    self.promises.on_retried(node, effect.event)
+                    self.run_checker.on_retried(node, effect.event)
 
-    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
+    def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
         """Record and check the start of a run if `report` is None, or else its end.
 
         Raises:
@@ -117,74 +119,78 @@ class Outside:
         """
         at_us = self._now_us()
         if report is not None:
-            self.accounts.ended(run, node, report, at_us)
-            self.limits.on_end(run, node, report, at_us)
-            self._seen["retry"] += report.disposition.value == "retry"
+            self.histories.record_run_end(run, node, report, at_us)
+            self.limit_checker.on_run_end(run, node, report, at_us)
+            self._coverage["retry"] += report.disposition.value == "retry"
             return
-        account = self.accounts.of(run, node)
-        homes = [one for one in self.troubles.processes if not one.is_over and one.engine.shards.find_job(run.job)]
-        self.sides.on_begin(run, node, self.troubles.processes, at_us)
-        self.promises.on_begin(account, run, node, homes, at_us)
-        assert account is not None
-        self.patience.on_begin(account, run, homes, at_us)
-        self.accounts.began(account, run, node, homes, at_us)
-        self.rounds.on_begin(account, run, node, at_us)
-        self.limits.on_begin(run, node, at_us)
+        history = self.histories.get_or_create(run, node)
+        primaries = [
+            process
+            for process in self.fault_history.processes
+            if not process.has_exited and process.engine.shards.find_job(run.job)
+        ]
+        self.quorum_checker.on_run_start(run, node, self.fault_history.processes, at_us)
+        self.run_checker.on_run_start(history, run, node, primaries, at_us)
+        assert history is not None
+        self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.histories.record_run_start(history, run, node, primaries, at_us)
+        self.occurrence_checker.on_run_start(history, run, node, at_us)
+        self.limit_checker.on_run_start(run, node, at_us)
 
-    def written(self, node: Node, persists: list[Persist]) -> None:
+    def on_written(self, node: SimNode, persists: list[Persist]) -> None:
         """Record a completed write to a node's journal."""
-        self.accounts.on_written(node, persists, self._now_us())
+        self.histories.on_written(node, persists, self._now_us())
 
-    def blackout(self, living: list[Node]) -> bool:
+    def on_blackout(self, live_nodes: list[SimNode]) -> bool:
         """Record that all processes are about to be killed, and return whether no other fault is active."""
-        is_clean = self.troubles.begin_blackout(self._now_us())
+        is_clean = self.fault_history.record_blackout(self._now_us())
         if is_clean:
-            self.rounds.on_blackout(living, self._now_us())
-            self._seen["completion stored before a blackout"] += sum(
-                it.recorded_us > 0 for it in self.accounts.jobs.values()
+            self.occurrence_checker.on_blackout(live_nodes, self._now_us())
+            self._coverage["completion stored before a blackout"] += sum(
+                history.recorded_us > 0 for history in self.histories.jobs.values()
             )
         return is_clean
 
-    def ended(self, node: Node) -> None:
+    def on_exit(self, node: SimNode) -> None:
         """Record the exit of a process."""
-        self.troubles.on_end(node, self._now_us())
+        self.fault_history.on_exit(node, self._now_us())
 
-    def _count_moves(self, node: Node, step: Step) -> None:
+    def _count_moves(self, node: SimNode, step: TraceStep) -> None:
         """Count shard handoffs and chunked takeovers for the coverage report.
 
         A handoff happens when a node leaves, or when it returns and finds that it is no longer the primary.
         """
         for effect in step.effects:
-            if isinstance(effect, Send) and any(isinstance(one, HandoffChunk) for one in effect.frame.reliable):
-                self._seen["handoff on shutdown" if node.notes.leaving else "reconcile"] += 1
+            if isinstance(effect, Send) and any(isinstance(message, HandoffChunk) for message in effect.frame.reliable):
+                self._coverage["handoff on shutdown" if node.observed.is_leaving else "reconcile"] += 1
             if isinstance(effect, Send) and any(
-                isinstance(one, ShardMoved) and one.more for one in effect.frame.reliable
+                isinstance(message, ShardMoved) and message.more for message in effect.frame.reliable
             ):
-                self._seen["takeover in chunks"] += 1
+                self._coverage["takeover in chunks"] += 1
 
-    def _check_full(self, node: Node, step: Step) -> None:
+    def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
         for _, entry in step.entries:
             if isinstance(entry, Put):
-                raise BrokenPromise(f"P7: {node.place} accepted a job while its disk is full", entry.jobs[0][0])
-            self._seen["job finished on a full disk"] += isinstance(entry, Done)
+                raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
+            self._coverage["job finished on a full disk"] += isinstance(entry, Done)
 
-    def _count(self, node: Node, fact: object) -> None:
-        if isinstance(fact, TakeoverCompleted):
-            self._seen["takeover"] += 1
-            self._seen["takeover with jobs"] += fact.jobs > 0
-        elif isinstance(fact, DiskFull):
-            if fact.is_over:
-                self._full.pop(node, None)
+    def _count_event(self, node: SimNode, event: object) -> None:
+        if isinstance(event, TakeoverCompleted):
+            self._coverage["takeover"] += 1
+            self._coverage["takeover with jobs"] += event.jobs > 0
+        elif isinstance(event, DiskFull):
+            if event.is_over:
+                self._full_disks.pop(node, None)
             else:
-                self._full[node] = None
-        elif isinstance(fact, Degraded):
-            self._seen["degraded"] += fact.jobs > 0
-        elif isinstance(fact, OwnerChanged) and fact.is_self:
-            self._seen["owner change"] += self._owner is not None
-            self._seen["two owners met"] += self._owner is not None and not self._owner.is_over
+                self._full_disks[node] = None
+        elif isinstance(event, Degraded):
+            self._coverage["degraded"] += event.jobs > 0
+        elif isinstance(event, OwnerChanged) and event.is_self:
+            self._coverage["owner change"] += self._owner is not None
+            self._coverage["two owners met"] += self._owner is not None and not self._owner.has_exited
             self._owner = node
 
     def jobs_count(self) -> int:
         """Return the number of jobs created so far."""
-        return len(self.accounts.jobs)
+        return len(self.histories.jobs)

@@ -20,259 +20,313 @@ from collections import Counter
 from ...core.limits import PROFILES, Limits
 from ...core.schema.facts import JobRetried
 from ...core.schema.values import Run
-from ..processes.node import Node
-from ..scene import Scene
-from ..story import BrokenPromise, text
-from .accounts import Account, Accounts, Asked, goes_on
-from .troubles import Troubles
+from ..processes.node import SimNode
+from ..scene import Scenario
+from ..story import InvariantViolation, format_value
+from .accounts import JobHistories, JobHistory, ObservedEnqueue, runs_again
+from .troubles import FaultHistory
 
-SHORTLY_US = 8_000_000
+TAKEOVER_MAX_US = 8_000_000
 """The maximum duration of a takeover."""
 _MILLION = 1_000_000
-_ROUNDED_US = 2_000
+_ROUNDING_US = 2_000
 
 
-def shortly_us(scene: Scene) -> int:
+def fault_window_us(scenario: Scenario) -> int:
     """Return how long a fault can continue to affect runs: the time to detect it plus the time for a takeover."""
-    profile = PROFILES[scene.profile]
-    return SHORTLY_US + 1000 * (profile.silence_ms + profile.ping_ms)
+    profile = PROFILES[scenario.profile]
+    return TAKEOVER_MAX_US + 1000 * (profile.silence_ms + profile.ping_ms)
 
 
-class Promises:
+class RunChecker:
     """A checker that verifies that jobs run unaltered, on time and no more often than allowed (P2, P3)."""
 
     def __init__(
-        self, accounts: Accounts, troubles: Troubles, scene: Scene, limits: Limits, seen: Counter[str]
+        self,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        scenario: Scenario,
+        limits: Limits,
+        coverage: Counter[str],
     ) -> None:
-        self._accounts = accounts
+        self._histories = histories
         self._limits = limits
-        self._troubles = troubles
-        self._drift_ppm = scene.drift_ppm
-        self._seen = seen
-        self._shortly_us = shortly_us(scene)
+        self._fault_history = fault_history
+        self._drift_ppm = scenario.drift_ppm
+        self._coverage = coverage
+        self._fault_window_us = fault_window_us(scenario)
 
-    def on_begin(self, account: Account | None, run: Run, node: Node, homes: list[Node], at_us: int) -> None:
+    def on_run_start(
+        self, history: JobHistory | None, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
+    ) -> None:
         """Check a starting run. Call this before the run is recorded in the job's history.
 
         Raises:
             InvariantViolation: The run must not start, or differs from what was enqueued.
         """
-        if account is None:
-            raise BrokenPromise("P3: a job started that was never enqueued", run.job)
-        self._check_content(account, run, node)
-        if any(not self._accounts.jobs[step].has_succeeded for step in account.needs):
-            raise BrokenPromise("P3: a workflow step started before its dependencies succeeded", run.job)
-        if account.asked and not account.pending and not account.accepted_us:
-            raise BrokenPromise("P3: a refused job started", run.job)
-        why = self._why_not(account, run, node, at_us)
-        if why.startswith("P2") and self._is_id_forgotten(account, account.ran[-1].ended_us, at_us):
-            self._seen["job repeated after its id expired"] += 1
-        elif why:
-            if why.startswith("P2") and run.header.once and not self._may_repeat_once(account, [node, *homes]):
-                raise BrokenPromise(f"{why} on {node.place}, but it may run at most once", run.job)
-            excuse = self.excuse(account, [node, *homes])
-            if not excuse:
-                raise BrokenPromise(f"{why} on {node.place}, without any fault", run.job)
-            if why.startswith("P2") and self._is_well_kept(account):
-                raise BrokenPromise(f"{why} on {node.place}, although its previous worker is healthy", run.job)
-            if why.startswith("P2") and self._is_recorded(account):
-                raise BrokenPromise(f"{why} on {node.place}, although a journal had recorded its completion", run.job)
-            self._seen[f"exempt: {why.partition(',')[0]}"] += 1
-        if not account.ran and account.acceptor is not None and account.acceptor is not node:
-            self._seen["job ran elsewhere"] += 1
+        if history is None:
+            raise InvariantViolation("P3: a job started that was never enqueued", run.job)
+        self._check_content(history, run, node)
+        if any(not self._histories.jobs[step].has_succeeded for step in history.needs):
+            raise InvariantViolation("P3: a workflow step started before its dependencies succeeded", run.job)
+        if history.enqueues and not history.pending_count and not history.accepted_us:
+            raise InvariantViolation("P3: a refused job started", run.job)
+        reason = self._find_objection(history, run, node, at_us)
+        if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
+            self._coverage["job repeated after its id expired"] += 1
+        elif reason:
+            if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
+                raise InvariantViolation(f"{reason} on {node.address}, but it may run at most once", run.job)
+            exemption = self.find_exemption(history, [node, *primaries])
+            if not exemption:
+                raise InvariantViolation(f"{reason} on {node.address}, without any fault", run.job)
+            if reason.startswith("P2") and self._last_worker_is_healthy(history):
+                raise InvariantViolation(
+                    f"{reason} on {node.address}, although its previous worker is healthy", run.job
+                )
+            if reason.startswith("P2") and self._is_recorded(history):
+                raise InvariantViolation(
+                    f"{reason} on {node.address}, although a journal had recorded its completion", run.job
+                )
+            self._coverage[f"exempt: {reason.partition(',')[0]}"] += 1
+        if not history.runs and history.acceptor is not None and history.acceptor is not node:
+            self._coverage["job ran elsewhere"] += 1
 
-    def _may_repeat_once(self, account: Account, homes: list[Node]) -> bool:
+    def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode]) -> bool:
         """Return whether a second run of an at-most-once job has an exemption."""
-        last = account.ran[-1]
-        since_us = account.accepted_us or account.ran[0].at_us
-        if account.revival_asked_us > 0 or self._troubles.remains.lost_since(since_us):
+        last = history.runs[-1]
+        since_us = history.accepted_us or history.runs[0].at_us
+        if history.revival_requested_us > 0 or self._fault_history.disk_history.lost_since(since_us):
             return True
-        if any(one.lost_its_disk and one.ended_us >= since_us for one in self._troubles.processes):
+        if any(process.has_lost_disk and process.exited_at_us >= since_us for process in self._fault_history.processes):
             return True  # the failed journal lacks its tail, which recorded the node that continued the job
-        concerned = (*homes, last.node, *last.homes)
-        back = [one for one in concerned if one.disk is not None and one.began_us > account.held_us]
-        others = [one for one in self._troubles.processes if not one.is_over]
-        return any(self._troubles.met_us(one, other) > last.at_us for one in back for other in others if other != one)
+        involved = (*primaries, last.node, *last.primaries)
+        restarted = [
+            process
+            for process in involved
+            if process.disk is not None and process.started_at_us > history.stored_since_us
+        ]
+        others = [process for process in self._fault_history.processes if not process.has_exited]
+        return any(
+            self._fault_history.met_at_us(process, other) > last.at_us
+            for process in restarted
+            for other in others
+            if other != process
+        )
 
-    def _is_well_kept(self, account: Account) -> bool:
+    def _last_worker_is_healthy(self, history: JobHistory) -> bool:
         """Return whether the job's last worker is alive, and the only faults since were isolated deaths of others."""
-        last = account.ran[-1]
-        since_us = min(account.accepted_us or last.at_us, last.at_us) - self._shortly_us
-        return not last.node.notes.left and self._troubles.only_mended_deaths(last.node, since_us)
+        last = history.runs[-1]
+        since_us = min(history.accepted_us or last.at_us, last.at_us) - self._fault_window_us
+        return not last.node.observed.has_left and self._fault_history.only_repaired_deaths(last.node, since_us)
 
-    def _is_recorded(self, account: Account) -> bool:
+    def _is_recorded(self, history: JobHistory) -> bool:
         """Return whether a journal stored the job's completion, and the only faults since were clean blackouts."""
-        last, troubles = account.ran[-1], self._troubles
-        if not last.ended_us or goes_on(last.report):
+        last, fault_history = history.runs[-1], self._fault_history
+        if not last.ended_us or runs_again(last.report):
             return False
-        for at_us, is_told in ((account.told_us, True), (account.recorded_us, False)):
-            if at_us < last.ended_us or not troubles.only_blackouts(at_us - self._shortly_us):
+        for at_us, was_replied in ((history.replied_us, True), (history.recorded_us, False)):
+            if at_us < last.ended_us or not fault_history.only_clean_blackouts(at_us - self._fault_window_us):
                 continue
             # If a caller received the result, the backups have it too. Otherwise a node that took over may not.
-            if troubles.remains.took_over_us < at_us or (is_told and self._accounts.backups(account)):
+            if fault_history.disk_history.last_takeover_us < at_us or (
+                was_replied and self._histories.backups(history)
+            ):
                 return True
         return False
 
-    def on_end(self, account: Account) -> None:
+    def on_job_finished(self, history: JobHistory) -> None:
         """Check that a job that was just announced as finished had not finished before.
 
         Raises:
             InvariantViolation: The job finished twice without an exemption.
         """
-        if len(account.ended) < 2:
+        if len(history.finishes) < 2:
             return
-        last, before = account.ended[-1], account.ended[-2]
-        if (last.fact.attempt, last.fact.status) == (before.fact.attempt, before.fact.status):
+        last, before = history.finishes[-1], history.finishes[-2]
+        if (last.event.attempt, last.event.status) == (before.event.attempt, before.event.status):
             return  # two nodes that both acted as primary received the same report
-        again = account.revival_asked_us >= before.at_us or self._asked_anew(account, before.at_us)
-        again = again or account.is_revived_for(end.at_us for end in account.ended)
-        is_round = account.number > 0 or any(ran.run.number for ran in account.ran[-1:])
-        again = again or (is_round and self._is_forgotten(account, before.at_us))
-        again = again or self._is_id_forgotten(account, before.at_us, last.at_us)
+        may_repeat = history.revival_requested_us >= before.at_us or self._was_enqueued_again(history, before.at_us)
+        may_repeat = may_repeat or history.revivals_explain(end.at_us for end in history.finishes)
+        is_occurrence = history.number > 0 or any(run_record.run.number for run_record in history.runs[-1:])
+        may_repeat = may_repeat or (is_occurrence and self._is_schedule_forgotten(history, before.at_us))
+        may_repeat = may_repeat or self._is_id_forgotten(history, before.at_us, last.at_us)
         # A fault that exempts the second start also exempts the second completion. Look back to the earlier run,
         # because its report may have arrived after the second start.
-        since_us = min([before.at_us, *(run.at_us for run in account.ran[-2:])])
-        if not again and not self.excuse(account, [last.node, before.node], since_us):
-            raise BrokenPromise(f"P2: a job finished twice, the second time on {last.node.place}", account.job)
+        since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
+        if not may_repeat and not self.find_exemption(history, [last.node, before.node], since_us):
+            raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
 
-    def on_retried(self, node: Node, fact: JobRetried) -> None:
+    def on_retried(self, node: SimNode, event: JobRetried) -> None:
         """Check that the failure in a retry event matches the report of that attempt.
 
         Raises:
             InvariantViolation: No run with that attempt number ended with that failure.
         """
-        if any((fact.job, fact.attempt) in it.executor.never_started for it in self._troubles.processes):
+        if any(
+            (event.job, event.attempt) in process.executor.never_started for process in self._fault_history.processes
+        ):
             return  # the report is about a run that was interrupted before it started, so it has no entry here
-        account = self._accounts.jobs.get(fact.job)
-        runs = [ran for ran in account.ran if ran.run.attempt == fact.attempt] if account is not None else []
-        if runs and runs[0].run.number and self._troubles.two_owners_us >= runs[0].at_us:
+        history = self._histories.jobs.get(event.job)
+        runs = (
+            [run_record for run_record in history.runs if run_record.run.attempt == event.attempt]
+            if history is not None
+            else []
+        )
+        if runs and runs[0].run.number and self._fault_history.two_owners_at_us >= runs[0].at_us:
             return  # two owners started the same occurrence, and each numbers its attempts independently
-        if runs and all(ran.report is None or ran.report.outcome.failure != fact.failure for ran in runs):
-            what = f"P2: {node.place} applied the report of another run to attempt {fact.attempt}"
-            raise BrokenPromise(what, fact.job)
+        if runs and all(
+            run_record.report is None or run_record.report.outcome.failure != event.failure for run_record in runs
+        ):
+            message = f"P2: {node.address} applied the report of another run to attempt {event.attempt}"
+            raise InvariantViolation(message, event.job)
 
-    def excuse(self, account: Account, others: list[Node], least_us: int = 1 << 60) -> str:
+    def find_exemption(self, history: JobHistory, others: list[SimNode], min_us: int = 1 << 60) -> str:
         """Describe a fault that affected a node involved with the job, or return an empty string.
 
         The search starts shortly before the job's last run, or shortly before `min_us` if that is earlier.
         """
-        concerned = dict.fromkeys([*others, *account.places])
-        since_us = account.accepted_us
-        if account.ran:
-            last = account.ran[-1]
+        involved = dict.fromkeys([*others, *history.enqueue_nodes])
+        since_us = history.accepted_us
+        if history.runs:
+            last = history.runs[-1]
             since_us = last.at_us
-            concerned.update(dict.fromkeys([last.node, *last.homes]))
-            if not (last.homes or account.parent):  # the primary may have died before the run started
-                concerned.update(dict.fromkeys(one for one in self._troubles.processes if one.is_over))
-            notes = last.node.notes
+            involved.update(dict.fromkeys([last.node, *last.primaries]))
+            if not (last.primaries or history.parent):  # the primary may have died before the run started
+                involved.update(
+                    dict.fromkeys(process for process in self._fault_history.processes if process.has_exited)
+                )
+            observed = last.node.observed
             # A node that missed its shutdown deadline does not resend lost reports.
-            heard_us = notes.left_us - (self._shortly_us if notes.hurried else 0)
-            is_late = last.ended_us >= heard_us or account.job in last.node.executor.unheard
-            cut_short = not last.ended_us or (notes.left and is_late)
-            if cut_short and (last.node.is_over or notes.left):
-                return f"{last.node.place} exited during the run"
-        if account.parent in self._accounts.jobs:
-            concerned.update(dict.fromkeys(self._accounts.jobs[account.parent].places))
-        since_us = min(since_us, least_us) - self._shortly_us
-        if self._troubles.two_owners_us >= since_us and self._troubles.explains_two_owners(since_us):
+            reported_until_us = observed.left_at_us - (self._fault_window_us if observed.missed_deadline else 0)
+            is_late = last.ended_us >= reported_until_us or history.job in last.node.executor.unreported
+            cut_short = not last.ended_us or (observed.has_left and is_late)
+            if cut_short and (last.node.has_exited or observed.has_left):
+                return f"{last.node.address} exited during the run"
+        if history.parent in self._histories.jobs:
+            involved.update(dict.fromkeys(self._histories.jobs[history.parent].enqueue_nodes))
+        since_us = min(since_us, min_us) - self._fault_window_us
+        if self._fault_history.two_owners_at_us >= since_us and self._fault_history.explains_two_owners(since_us):
             return "there were two owners"
-        return self._troubles.excuse(concerned, since_us)
+        return self._fault_history.find_fault(involved, since_us)
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
-    def _check_content(self, account: Account, run: Run, node: Node) -> None:
+    def _check_content(self, history: JobHistory, run: Run, node: SimNode) -> None:
         header = run.header
-        if run.header.task != account.task:
-            raise BrokenPromise(f"P3: task {account.task} was enqueued, but {header.task} started", run.job)
-        if header.task not in node.notes.specs and not node.notes.changed_us:
-            raise BrokenPromise(f"P3: {header.task} started on {node.place}, which does not have that task", run.job)
-        asked = self._asked(account)
-        if asked and all(run.params != one.params for one in asked):
-            raise BrokenPromise(f"P3: arguments {text(asked[0].params)} were changed to {text(run.params)}", run.job)
-        if asked and all(header.carried != one.call.carried for one in asked):
-            raise BrokenPromise(f"P3: headers {asked[0].call.carried} were changed to {header.carried}", run.job)
-        if asked and all(one.call.priority not in (None, header.priority) for one in asked):
-            raise BrokenPromise(f"P3: priority {asked[0].call.priority} was changed to {header.priority}", run.job)
-        charged = run.attempt > 1 and not account.ran and account.accepted_us > 0
-        if charged and not self._troubles.any(account.accepted_us - self._shortly_us) and not self._troubles.ended:
-            raise BrokenPromise(f"P2: the first run is attempt {run.attempt}, without any fault", run.job)
+        if run.header.task != history.task:
+            raise InvariantViolation(f"P3: task {history.task} was enqueued, but {header.task} started", run.job)
+        if header.task not in node.observed.specs and not node.observed.changed_at_us:
+            raise InvariantViolation(
+                f"P3: {header.task} started on {node.address}, which does not have that task", run.job
+            )
+        enqueues = self._get_enqueues(history)
+        if enqueues and all(run.params != enqueue.params for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}", run.job
+            )
+        if enqueues and all(header.carried != enqueue.call.carried for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
+            )
+        if enqueues and all(enqueue.call.priority not in (None, header.priority) for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
+            )
+        has_earlier_attempts = run.attempt > 1 and not history.runs and history.accepted_us > 0
+        if (
+            has_earlier_attempts
+            and not self._fault_history.find_any_fault(history.accepted_us - self._fault_window_us)
+            and not self._fault_history.has_any_exit
+        ):
+            raise InvariantViolation(f"P2: the first run is attempt {run.attempt}, without any fault", run.job)
         if run.attempt < 1 or run.tries < 1 or run.tries > run.attempt:
-            raise BrokenPromise(f"P3: inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job)
+            raise InvariantViolation(f"P3: inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job)
 
-    def _asked(self, account: Account) -> list[Asked]:
+    def _get_enqueues(self, history: JobHistory) -> list[ObservedEnqueue]:
         """Return the enqueue calls of a job or, for a child job, those of its broadcast."""
-        parent = self._accounts.jobs.get(account.parent)
-        return account.asked or (parent.asked if parent is not None else [])
+        parent = self._histories.jobs.get(history.parent)
+        return history.enqueues or (parent.enqueues if parent is not None else [])
 
     # --- permission to start ------------------------------------------------------------------------------------------
 
-    def _why_not(self, account: Account, run: Run, node: Node, at_us: int) -> str:
+    def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
         """Return the rule that this start breaks unless it has an exemption, or an empty string."""
-        early_us = self._early_us(account, at_us)
+        early_us = self._early_us(history, at_us)
         if early_us > 0:
-            raise BrokenPromise(f"P3: a job started {early_us // 1000} ms early on {node.place}", run.job)
-        if not account.ran:
-            cancelled = account.cancelled_us and not self._asked_anew(account, account.cancelled_us)
+            raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
+        if not history.runs:
+            cancelled = history.cancelled_us and not self._was_enqueued_again(history, history.cancelled_us)
             return "P7: a job started after its cancellation was confirmed," if cancelled else ""
-        last = account.ran[-1]
-        if account.revival_asked_us >= last.at_us or self._asked_anew(account, last.ended_us or at_us):
+        last = history.runs[-1]
+        if history.revival_requested_us >= last.at_us or self._was_enqueued_again(history, last.ended_us or at_us):
             return ""
-        if account.is_revived_for([*(ran.at_us for ran in account.ran), at_us]):
+        if history.revivals_explain([*(run_record.at_us for run_record in history.runs), at_us]):
             return ""
-        if run.number and self._is_forgotten(account, last.at_us):
+        if run.number and self._is_schedule_forgotten(history, last.at_us):
             return ""
         if not last.ended_us:
             return "P2: a job started while it was running,"
-        if not goes_on(last.report):
+        if not runs_again(last.report):
             return "P2: a job started again after it finished,"
-        if account.cancelled_us > last.at_us:
+        if history.cancelled_us > last.at_us:
             return "P7: a job started again after its cancellation was confirmed,"
         if (run.epoch, run.attempt) <= last.fence:
             return f"P2: the fencing token did not increase from {last.fence} to {(run.epoch, run.attempt)},"
-        if at_us - last.ended_us < self._least_us(max(1, last.report.delay_ms if last.report else 0)):
+        if at_us - last.ended_us < self._min_duration_us(max(1, last.report.delay_ms if last.report else 0)):
             return "P3: a job was retried too early,"
         return ""
 
-    def _is_forgotten(self, account: Account, at_us: int) -> bool:
+    def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
         """Return whether the job's schedule may have been lost since `at_us`.
 
         A new schedule derives its occurrence numbers from the clock, so it may repeat one.
         """
-        if self._troubles.remains.everywhere:
+        if self._fault_history.disk_history.all_have_journals:
             return False
-        if any(not one.is_over and 0 <= one.joined_us <= at_us for one in self._troubles.processes):
-            homes = [home for ran in account.ran if ran.at_us <= at_us for home in ran.homes]
-            return not self._accounts.backups(account) and all(home.is_over for home in homes)
+        if any(
+            not process.has_exited and 0 <= process.joined_at_us <= at_us for process in self._fault_history.processes
+        ):
+            primaries = [
+                primary for run_record in history.runs if run_record.at_us <= at_us for primary in run_record.primaries
+            ]
+            return not self._histories.backups(history) and all(primary.has_exited for primary in primaries)
         return True
 
-    def _is_id_forgotten(self, account: Account, ended_us: int, at_us: int) -> bool:
+    def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
         """Return whether the cluster may have forgotten a deduplicated id, by expiry or eviction.
 
         A returning primary can then bring the job back.
         """
-        once = any(ran.run.header.once for ran in account.ran)
-        if not ended_us or not (once or any(one.call.keyed for one in account.asked)):
+        once = any(run_record.run.header.once for run_record in history.runs)
+        if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
             return False
-        since = sum(1 for one in self._accounts.jobs.values() if one.ended and one.ended[-1].at_us >= ended_us)
-        return since >= self._limits.ids_max_count or at_us - ended_us >= self._least_us(self._limits.id_ttl_ms)
+        finished_since_count = sum(
+            1 for item in self._histories.jobs.values() if item.finishes and item.finishes[-1].at_us >= ended_us
+        )
+        return finished_since_count >= self._limits.ids_max_count or at_us - ended_us >= self._min_duration_us(
+            self._limits.id_ttl_ms
+        )
 
-    def _early_us(self, account: Account, at_us: int) -> int:
+    def _early_us(self, history: JobHistory, at_us: int) -> int:
         """Return how early a start at `at_us` is, allowing for clock drift. A result of 0 or less means on time."""
-        asked = self._asked(account)
-        early_us = min((one.at_us + self._least_us(one.call.delay_ms) - at_us for one in asked), default=0)
+        enqueues = self._get_enqueues(history)
+        early_us = min(
+            (enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms) - at_us for enqueue in enqueues), default=0
+        )
         # Each new primary converts timestamps to its own clock, using an offset that may be out of date.
-        whole = self._accounts.jobs.get(account.parent, account)
-        return early_us - whole.moved_count * 2 * self._drift_ppm * at_us // _MILLION
+        broadcast = self._histories.jobs.get(history.parent, history)
+        return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION
 
-    def _least_us(self, span_ms: int) -> int:
+    def _min_duration_us(self, duration_ms: int) -> int:
         """Return the shortest true time that any node's clock can measure as `duration_ms`."""
-        return max(0, span_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDED_US)
+        return max(0, duration_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDING_US)
 
-    def _asked_anew(self, account: Account, since_us: int) -> bool:
+    def _was_enqueued_again(self, history: JobHistory, since_us: int) -> bool:
         """Return whether the id may denote a second job, enqueued after the first one may have been forgotten."""
-        asked = self._asked(account)
-        if len(asked) < 2:
+        enqueues = self._get_enqueues(history)
+        if len(enqueues) < 2:
             return False
-        if asked[-1].at_us >= since_us - SHORTLY_US:
+        if enqueues[-1].at_us >= since_us - TAKEOVER_MAX_US:
             return True
-        return not asked[0].call.keyed and any(one.node is not asked[0].node for one in asked)
+        return not enqueues[0].call.keyed and any(enqueue.node is not enqueues[0].node for enqueue in enqueues)

@@ -15,21 +15,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ..processes.node import Node
-from .accounts import Account
+from ..processes.node import SimNode
+from .accounts import JobHistory
 
 
 @dataclass(slots=True)
-class Loss:
+class DiskLoss:
     """A loss of the data written to a disk since `since_us`, in true time. A `since_us` of 0 means a total loss."""
 
-    place: str
+    address: str
     at_us: int
     since_us: int
 
 
 @dataclass(slots=True)
-class Remains:
+class DiskHistory:
     """The disk losses and blackouts of one simulation.
 
     Attributes:
@@ -41,28 +41,28 @@ class Remains:
         late_periods: For each address, the start and end of each period in which its journal was behind.
     """
 
-    everywhere: bool = False
-    losses: list[Loss] = field(default_factory=list[Loss])
-    clean: set[Node] = field(default_factory=set[Node])
+    all_have_journals: bool = False
+    losses: list[DiskLoss] = field(default_factory=list[DiskLoss])
+    clean_blackout_victims: set[SimNode] = field(default_factory=set[SimNode])
     blackouts_us: list[int] = field(default_factory=list[int])
-    took_over_us: int = -1
-    late: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
+    last_takeover_us: int = -1
+    late_periods: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
 
-    def lose(self, place: str, at_us: int, since_us: int = 0) -> None:
+    def record_loss(self, address: str, at_us: int, since_us: int = 0) -> None:
         """Record that a disk lost the data written since `since_us`."""
         # A journal that was behind wrote jobs that had been accepted earlier (seed 91290051).
-        for from_us, to_us in self.late.get(place, ()):
+        for from_us, to_us in self.late_periods.get(address, ()):
             if from_us < since_us <= to_us:
                 since_us = from_us
-        self.losses.append(Loss(place, at_us, since_us))
+        self.losses.append(DiskLoss(address, at_us, since_us))
 
-    def gone(self, account: Account) -> set[str]:
+    def addresses_that_may_have_lost(self, history: JobHistory) -> set[str]:
         """Return the addresses whose disks may have lost the job."""
-        since_us = account.accepted_us
-        later = [loss for loss in self.losses if loss.at_us >= since_us]
-        hard = any(not loss.since_us for loss in later)
-        moved = account.moved_count > 0 or hard
-        return {loss.place for loss in later if not loss.since_us or moved or since_us >= loss.since_us}
+        since_us = history.accepted_us
+        later_losses = [loss for loss in self.losses if loss.at_us >= since_us]
+        has_total_loss = any(not loss.since_us for loss in later_losses)
+        moved = history.moved_count > 0 or has_total_loss
+        return {loss.address for loss in later_losses if not loss.since_us or moved or since_us >= loss.since_us}
 
     def lost_since(self, at_us: int) -> bool:
         """Return whether any disk has lost data since `at_us`."""

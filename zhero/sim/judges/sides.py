@@ -16,42 +16,42 @@ from random import Random
 
 from ...core.limits import PROFILES, Limits
 from ...core.schema.values import Run
-from ..processes.node import Node
-from ..scene import Scene
-from ..story import BrokenPromise
-from ..surroundings.network import Network
-from ..workload import Options
+from ..processes.node import SimNode
+from ..scene import Scenario
+from ..story import InvariantViolation
+from ..surroundings.network import SimNetwork
+from ..workload import SimOptions
 
-MAJORITY_FROM = 100_000
-_SHARE = 0.25
+MAJORITY_FIRST_SEED = 100_000
+_MAJORITY_PROBABILITY = 0.25
 _SLACK_US = 400_000
 """Extra time that allows for clock drift and for the delay between submitting a run and its start."""
 
 
-def draw_partition(seed: int, options: Options, scene: Scene) -> tuple[Options, Scene]:
+def draw_majority_mode(seed: int, options: SimOptions, scenario: Scenario) -> tuple[SimOptions, Scenario]:
     """Return the options and the scenario, switched to majority mode if this seed draws it.
 
     In majority mode every exited process is restarted, because the cluster might otherwise never have a majority again.
     """
     rng = Random(f"partition {seed}")
-    if seed < MAJORITY_FROM or scene.nodes < 3 or scene.idle or rng.random() >= _SHARE:
-        return options, scene
-    quorum = rng.choice((0, scene.nodes // 2 + 1))
+    if seed < MAJORITY_FIRST_SEED or scenario.nodes < 3 or scenario.idle or rng.random() >= _MAJORITY_PROBABILITY:
+        return options, scenario
+    quorum = rng.choice((0, scenario.nodes // 2 + 1))
     limits = replace(options.limits, majority=True, quorum=quorum)
-    return replace(options, limits=limits), replace(scene, returns=1.0)
+    return replace(options, limits=limits), replace(scenario, restart_probability=1.0)
 
 
-class Sides:
+class QuorumChecker:
     """A checker that verifies that a node without a quorum starts no jobs."""
 
-    def __init__(self, limits: Limits, scene: Scene, network: Network, seen: Counter[str]) -> None:
+    def __init__(self, limits: Limits, scenario: Scenario, network: SimNetwork, coverage: Counter[str]) -> None:
         self._quorum = limits.quorum if limits.majority else 0
-        self._ways = network.ways
-        self._seen = seen
-        profile = PROFILES[scene.profile]
-        self._span_us = 1000 * (profile.silence_ms + 2 * profile.ping_ms) + _SLACK_US
+        self._routes = network.routes
+        self._coverage = coverage
+        profile = PROFILES[scenario.profile]
+        self._lease_us = 1000 * (profile.silence_ms + 2 * profile.ping_ms) + _SLACK_US
 
-    def on_begin(self, run: Run, node: Node, processes: Iterable[Node], at_us: int) -> None:
+    def on_run_start(self, run: Run, node: SimNode, processes: Iterable[SimNode], at_us: int) -> None:
         """Check that the node that starts a run could recently reach a quorum.
 
         Raises:
@@ -59,17 +59,23 @@ class Sides:
         """
         if not self._quorum:
             return
-        places = {other.place for other in processes if not other.is_over or other.ended_us >= at_us - self._span_us}
-        heard = [place for place in places if place == node.place or self._was_whole(node.place, place, at_us)]
-        if len(heard) < self._quorum:
-            raise BrokenPromise(
-                f"a run started on {node.place}, which reaches {len(heard)} nodes; the quorum is {self._quorum}",
+        addresses = {
+            other.address for other in processes if not other.has_exited or other.exited_at_us >= at_us - self._lease_us
+        }
+        reachable = [
+            address
+            for address in addresses
+            if address == node.address or self._was_connected(node.address, address, at_us)
+        ]
+        if len(reachable) < self._quorum:
+            raise InvariantViolation(
+                f"a run started on {node.address}, which reaches {len(reachable)} nodes; the quorum is {self._quorum}",
                 run.job,
             )
-        if len(heard) < len(places):
-            self._seen["run on the larger side"] += 1
+        if len(reachable) < len(addresses):
+            self._coverage["run on the larger side"] += 1
 
-    def _was_whole(self, one: str, other: str, at_us: int) -> bool:
+    def _was_connected(self, first: str, second: str, at_us: int) -> bool:
         """Return whether a round trip between two addresses was possible within the last lease duration."""
-        cuts = self._ways.cuts
-        return all(at_us - cuts.get(way, at_us) <= self._span_us for way in ((one, other), (other, one)))
+        cuts = self._routes.cuts
+        return all(at_us - cuts.get(route, at_us) <= self._lease_us for route in ((first, second), (second, first)))

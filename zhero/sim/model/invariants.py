@@ -53,27 +53,27 @@ from ...core.schema.requests import (
 )
 from ...core.schema.values import Header, JobId, JobState, child_job_id
 from ...errors import Bug
-from ..story import BrokenPromise, Step, text
-from .ledger import Ledger
-from .schedules import Schedules
+from ..story import InvariantViolation, TraceStep, format_value
+from .ledger import JobModel
+from .schedules import ScheduleModel
 
-_UNSETTLED = ("give_up",)
+_PASSIVE_METHODS = ("give_up",)
 """The inputs that give the engine information without making it process pending work."""
 _CHECKED_COUNT = 30
-_CHECKED_ELSE_COUNT = 5
+_CHECKED_IDLE_COUNT = 5
 """The average number of live jobs inspected per step: for steps with log entries, and for steps without."""
 _LOWER_EVERY = 16
 _SLACK_COUNT = 40
 
 
-def _is_unsettled(step: Step) -> bool:
-    return step.more or step.what in _UNSETTLED
+def _may_have_pending_work(step: TraceStep) -> bool:
+    return step.has_more or step.method in _PASSIVE_METHODS
 
 
-class Checker(Protocol):
+class StepChecker(Protocol):
     """A checker that receives every step of one node."""
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         """Check one step.
 
         Raises:
@@ -82,7 +82,7 @@ class Checker(Protocol):
         ...
 
 
-class Invariants:
+class EngineChecker:
     """A checker that runs the engine's own consistency checks.
 
     Those checks inspect every job, so they run less often when many jobs are live or when steps add no log entries.
@@ -91,38 +91,38 @@ class Invariants:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._looked_count = 0
+        self._budget_count = 0
 
-    def after(self, step: Step) -> None:
-        if step.more:
+    def after_step(self, step: TraceStep) -> None:
+        if step.has_more:
             return
-        self._looked_count += _CHECKED_COUNT if step.entries else _CHECKED_ELSE_COUNT
-        if self._looked_count < max(_CHECKED_COUNT, self._engine.shards.jobs_count):
+        self._budget_count += _CHECKED_COUNT if step.entries else _CHECKED_IDLE_COUNT
+        if self._budget_count < max(_CHECKED_COUNT, self._engine.shards.jobs_count):
             return
-        self._looked_count = 0
+        self._budget_count = 0
         try:
             self._engine.check()
         except Bug as bug:
-            raise BrokenPromise(f"the engine's consistency check failed: {bug}") from bug
+            raise InvariantViolation(f"the engine's consistency check failed: {bug}") from bug
 
 
-class Phases:
+class PhaseChecker:
     """A checker that verifies that each shard follows the phase transitions in `core/failover/phases.py`."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._page = PhaseTracker()
 
-    def after(self, step: Step) -> None:
-        if step.more:
+    def after_step(self, step: TraceStep) -> None:
+        if step.has_more:
             return
         try:
             self._page.observe(self._engine.phases(), self._engine.moved_shards, step.now_ms)
         except Bug as bug:
-            raise BrokenPromise(f"invalid shard phase: {bug}") from bug
+            raise InvariantViolation(f"invalid shard phase: {bug}") from bug
 
 
-class Replica:
+class ReplicaChecker:
     """A checker that rebuilds each shard from its log entries and compares the result with the original.
 
     If a shard already has contents when this node becomes its primary, the replica starts from a snapshot, as a
@@ -132,92 +132,99 @@ class Replica:
     def __init__(self, engine: Engine, limits: Limits) -> None:
         self._engine = engine
         self._limits = limits
-        self._copies: dict[ShardLog, Shard] = {}
+        self._replicas: dict[ShardLog, Shard] = {}
         self._entries: list[tuple[ShardLog, Entry]] = []  # since the last step
         # If a shard's last entry is a `Put`: that entry, and how many of its jobs have been applied.
         self._puts: dict[ShardLog, tuple[Put, int]] = {}
         for log in engine.shards:
-            self.begin(log)
+            self.add_shard(log)
 
-    def begin(self, log: ShardLog) -> None:
+    def add_shard(self, log: ShardLog) -> None:
         """Start a replica of a shard from a snapshot."""
-        copy = self._copies[log] = Shard(log.name, log.shard.primary, 0, self._limits)
+        replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
-            copy.epoch = max(copy.epoch, chunk.epoch)
-            copy.import_chunk(deepcopy(chunk))
-        copy.last_index = log.shard.last_index
+            replica.epoch = max(replica.epoch, chunk.epoch)
+            replica.import_chunk(deepcopy(chunk))
+        replica.last_index = log.shard.last_index
         self._puts.pop(log, None)
 
-    def hear(self, log: ShardLog, entry: Entry) -> None:
+    def record_entry(self, log: ShardLog, entry: Entry) -> None:
         """Queue a shard's next log entry, to be applied at the end of the step."""
         self._entries.append((log, entry))
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         changed = {log: None for log, (put, count) in self._puts.items() if len(put.jobs) > count}
         for log in changed:  # enqueue calls in one loop iteration may extend a single entry over several steps
             put, count = self._puts[log]
-            self._copies[log].extend_last_put(replace(put, jobs=put.jobs[count:]))
+            self._replicas[log].extend_last_put(replace(put, jobs=put.jobs[count:]))
             self._puts[log] = put, len(put.jobs)
         for log, entry in self._entries:
             changed[log] = None
-            self._copies[log].apply(entry)
+            self._replicas[log].apply(entry)
             self._puts.pop(log, None)
             if isinstance(entry, Put):
                 self._puts[log] = entry, len(entry.jobs)
         if not changed:
             return
         for log in changed:
-            copy = self._copies[log]
-            copy.finished.clear()
-            self._compare(log.name, log.shard, copy)
+            replica = self._replicas[log]
+            replica.finished.clear()
+            self._compare(log.name, log.shard, replica)
         self._entries.clear()
-        mine = list(self._engine.shards)
-        self._copies = {log: copy for log, copy in self._copies.items() if log in mine}
-        self._puts = {log: put for log, put in self._puts.items() if log in mine}
+        current_logs = list(self._engine.shards)
+        self._replicas = {log: replica for log, replica in self._replicas.items() if log in current_logs}
+        self._puts = {log: put for log, put in self._puts.items() if log in current_logs}
 
-    def _compare(self, name: str, shard: Shard, copy: Shard) -> None:
-        numbered_alike = shard.headers.from_number(0) == copy.headers.from_number(0)
-        for what in ("ready", "delayed"):
-            ones, copies = getattr(shard, what), getattr(copy, what)
-            if numbered_alike and ones == copies:
+    def _compare(self, name: str, shard: Shard, replica: Shard) -> None:
+        numbered_alike = shard.headers.from_number(0) == replica.headers.from_number(0)
+        for attribute in ("ready", "delayed"):
+            primary_jobs, replica_jobs = getattr(shard, attribute), getattr(replica, attribute)
+            if numbered_alike and primary_jobs == replica_jobs:
                 continue
-            if _queued(shard, ones) != _queued(copy, copies):
-                raise BrokenPromise(f"shard {name} and its replica differ in {what}")
-        for what in ("plans", "rounds", "parts", "keyed", "bytes", "last"):
-            if getattr(shard, what) != getattr(copy, what):
-                raise BrokenPromise(f"shard {name} and its replica differ in {what}")
-        for ones, copies in ((shard.peek_records(), copy.peek_records()), (shard.dead, copy.dead)):
-            job = _first_difference(ones, copies)
+            if _queued(shard, primary_jobs) != _queued(replica, replica_jobs):
+                raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
+        for attribute in ("plans", "rounds", "parts", "keyed", "bytes", "last"):
+            if getattr(shard, attribute) != getattr(replica, attribute):
+                raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
+        for primary_jobs, replica_jobs in ((shard.peek_records(), replica.peek_records()), (shard.dead, replica.dead)):
+            job = _first_difference(primary_jobs, replica_jobs)
             if job is not None:
-                raise BrokenPromise(
-                    f"{text(ones.get(job))} of shard {name} is {text(copies.get(job))} in the replica", job
+                raise InvariantViolation(
+                    f"{format_value(primary_jobs.get(job))} of shard {name} is {format_value(replica_jobs.get(job))} in the replica",
+                    job,
                 )
 
 
-def _queued(of: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
+def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
     """Return the header and data of each queued job. Headers are resolved because a replica may number them
     differently.
     """
-    headers = of.headers.from_number(0)
-    return {job: (headers[int.from_bytes(held[:4])], held[4:]) for job, held in queue.items()}
+    headers = shard.headers.from_number(0)
+    return {job: (headers[int.from_bytes(packed[:4])], packed[4:]) for job, packed in queue.items()}
 
 
-_TOLD = attrgetter(*(one.name for one in fields(JobRecord) if one.name not in ("state", "started_at_ms")))
+_REPLICATED_FIELDS = attrgetter(
+    *(item.name for item in fields(JobRecord) if item.name not in ("state", "started_at_ms"))
+)
 """A getter for the replicated fields of a job record. The start time is for display only and is not replicated."""
 
 
-def _first_difference(ones: dict[JobId, JobRecord], copies: dict[JobId, JobRecord]) -> JobId | None:
+def _first_difference(primary_jobs: dict[JobId, JobRecord], replica_jobs: dict[JobId, JobRecord]) -> JobId | None:
     """Return the first job whose records differ between the primary and the replica, or None."""
-    for job, one in ones.items():
-        copy = copies.get(job)
-        state = JobState.ASSIGNED if one.state is JobState.RUNNING else one.state
-        if copy is None or state is not copy.state or _TOLD(one) != _TOLD(copy):
+    for job, record in primary_jobs.items():
+        replica = replica_jobs.get(job)
+        state = JobState.ASSIGNED if record.state is JobState.RUNNING else record.state
+        if replica is None or state is not replica.state or _REPLICATED_FIELDS(record) != _REPLICATED_FIELDS(replica):
             return job
-    return None if ones.keys() == copies.keys() else next(job for job in copies if job not in ones)
+    return (
+        None
+        if primary_jobs.keys() == replica_jobs.keys()
+        else next(job for job in replica_jobs if job not in primary_jobs)
+    )
 
 
 @dataclass(slots=True)
-class _Line:
+class _ReadyLane:
     """The ready jobs of one queue, task and priority, which must be assigned in FIFO order.
 
     Attributes:
@@ -230,7 +237,7 @@ class _Line:
     task: str
     priority: int
     jobs: dict[JobId, None] = field(default_factory=dict[JobId, None])
-    passed: int = 0
+    bypassed_count: int = 0
     levels: int = 1
     tasks: int = 1
 
@@ -246,35 +253,35 @@ class _Line:
         return 2 * 4 * lower * self.tasks + _SLACK_COUNT
 
 
-class Fairness:
+class FairnessChecker:
     """A checker that verifies FIFO order within each lane, and that no job starves or waits while a slot is free."""
 
-    def __init__(self, ledger: Ledger, leaving: Draining) -> None:
-        self._ledger = ledger
-        self._draining = leaving  # a node that has left starts no jobs
-        self._lines: dict[tuple[str, str, int], _Line] = {}
-        self._line_of: dict[JobId, _Line] = {}  # ready jobs
+    def __init__(self, job_model: JobModel, shutdown_checker: ShutdownChecker) -> None:
+        self._job_model = job_model
+        self._shutdown_checker = shutdown_checker  # a node that has left starts no jobs
+        self._lanes: dict[tuple[str, str, int], _ReadyLane] = {}
+        self._lane_of: dict[JobId, _ReadyLane] = {}  # ready jobs
         self._key_of: dict[JobId, tuple[str, str, int]] = {}  # all jobs that have ever been in a lane
-        self._again: set[JobId] = set()  # ids enqueued more than once, which may reuse a cancelled job's position
+        self._reused_ids: set[JobId] = set()  # ids enqueued more than once, which may reuse a cancelled job's position
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         for name, entry in step.entries:
             if isinstance(entry, Put):
                 for job, _ in entry.jobs:
-                    self._know(job, name, entry.header.task, entry.header.priority, entry.header.scope == "all")
+                    self._register(job, name, entry.header.task, entry.header.priority, entry.header.scope == "all")
                     if not entry.due_at_ms:
                         self._push(job)
             elif isinstance(entry, ScheduleAdvanced):
                 header = entry.header
-                self._know(entry.job, name, header.task, header.priority, header.scope == "all")
+                self._register(entry.job, name, header.task, header.priority, header.scope == "all")
                 self._push(entry.job)
             elif isinstance(entry, BroadcastStarted):
-                whole = self._ledger.books.jobs[entry.job]
+                broadcast = self._job_model.state.jobs[entry.job]
                 for member in entry.members:
                     job = child_job_id(entry.job, member.node)
                     if job in self._key_of:
-                        self._again.add(job)
-                    self._key_of[job] = (f"{name} {member.node.hex()}", whole.task, whole.priority)
+                        self._reused_ids.add(job)
+                    self._key_of[job] = (f"{name} {member.node.hex()}", broadcast.task, broadcast.priority)
                     self._push(job)
             elif isinstance(entry, Due):
                 for job in entry.jobs:
@@ -288,141 +295,151 @@ class Fairness:
                 self._drop(entry.job)
             elif isinstance(entry, Assigned):
                 for job in entry.jobs:
-                    self._claim(job)
+                    self._on_assigned(job)
         self._check_idle(step)
 
-    def _know(self, job: JobId, name: str, task: str, priority: int, spreads: bool) -> None:
+    def _register(self, job: JobId, name: str, task: str, priority: int, is_broadcast: bool) -> None:
         """Record the lane of a new job. A broadcast has no lane, and its child jobs get separate lanes."""
         if self._key_of.pop(job, None) is not None:
-            self._again.add(job)
-        if not spreads:
+            self._reused_ids.add(job)
+        if not is_broadcast:
             self._key_of[job] = (name, task, priority)
 
     def _push(self, job: JobId) -> None:
         key = self._key_of.get(job)
         if key is not None:
-            line = self._lines.get(key)
-            if line is None:
-                line = self._lines[key] = _Line(*key)
-            line.jobs[job] = None
-            self._line_of[job] = line
+            lane = self._lanes.get(key)
+            if lane is None:
+                lane = self._lanes[key] = _ReadyLane(*key)
+            lane.jobs[job] = None
+            self._lane_of[job] = lane
 
     def _drop(self, job: JobId) -> None:
-        line = self._line_of.pop(job, None)
-        if line is not None:
-            del line.jobs[job]
+        lane = self._lane_of.pop(job, None)
+        if lane is not None:
+            del lane.jobs[job]
 
-    def _claim(self, job: JobId) -> None:
-        claimed = self._line_of.get(job)
-        if claimed is None:
-            raise BrokenPromise("a job was assigned although it was not ready", job)
-        if (first := next(iter(claimed.jobs))) != job and job not in self._again:
-            raise BrokenPromise("a job was assigned before an earlier job", job, first)
+    def _on_assigned(self, job: JobId) -> None:
+        served = self._lane_of.get(job)
+        if served is None:
+            raise InvariantViolation("a job was assigned although it was not ready", job)
+        if (first := next(iter(served.jobs))) != job and job not in self._reused_ids:
+            raise InvariantViolation("a job was assigned before an earlier job", job, first)
         self._drop(job)
-        claimed.passed = 0
-        waiting = [line for line in self._lines.values() if line.jobs and line.task in self._ledger.specs]
-        for line in self._lines.values():
-            if not line.jobs:
-                line.passed, line.levels, line.tasks = 0, 1, 1
-        for line in waiting:
-            if line is claimed:
+        served.bypassed_count = 0
+        waiting = [lane for lane in self._lanes.values() if lane.jobs and lane.task in self._job_model.specs]
+        for lane in self._lanes.values():
+            if not lane.jobs:
+                lane.bypassed_count, lane.levels, lane.tasks = 0, 1, 1
+        for lane in waiting:
+            if lane is served:
                 continue
-            near = [other for other in (*waiting, claimed) if other.queue == line.queue]
-            line.levels = max(line.levels, len({other.priority for other in near}))
-            line.tasks = max(line.tasks, len({other.task for other in near if other.priority == line.priority}))
-            line.passed += 1
-            if line.passed > line.bound:
-                first = next(iter(line.jobs))
-                about = f"{line.queue}, {line.task}, {line.priority}: {line.levels} priorities, {line.tasks} tasks"
-                raise BrokenPromise(f"a job is starving: {line.passed} assignments bypassed it ({about})", first)
+            same_queue = [other for other in (*waiting, served) if other.queue == lane.queue]
+            lane.levels = max(lane.levels, len({other.priority for other in same_queue}))
+            lane.tasks = max(lane.tasks, len({other.task for other in same_queue if other.priority == lane.priority}))
+            lane.bypassed_count += 1
+            if lane.bypassed_count > lane.bound:
+                first = next(iter(lane.jobs))
+                detail = f"{lane.queue}, {lane.task}, {lane.priority}: {lane.levels} priorities, {lane.tasks} tasks"
+                raise InvariantViolation(
+                    f"a job is starving: {lane.bypassed_count} assignments bypassed it ({detail})", first
+                )
 
-    def _check_idle(self, step: Step) -> None:
-        ledger = self._ledger
-        if ledger.books.held_count >= ledger.capacity or _is_unsettled(step) or ledger.doubtful:
+    def _check_idle(self, step: TraceStep) -> None:
+        job_model = self._job_model
+        if (
+            job_model.state.assigned_count >= job_model.capacity
+            or _may_have_pending_work(step)
+            or job_model.is_unconfirmed
+        ):
             return
-        if self._draining.is_over:
+        if self._shutdown_checker.has_stopped:
             return
-        for line in self._lines.values():
-            if line.jobs and line.task in self._ledger.specs:
-                raise BrokenPromise("a ready job was not assigned to a free slot", next(iter(line.jobs)))
+        for lane in self._lanes.values():
+            if lane.jobs and lane.task in self._job_model.specs:
+                raise InvariantViolation("a ready job was not assigned to a free slot", next(iter(lane.jobs)))
 
 
-class Draining:
+class ShutdownChecker:
     """A checker that verifies graceful shutdown.
 
     A node must leave as soon as no job can make progress or its deadline passes, and must report how many jobs it
     leaves behind.
     """
 
-    def __init__(self, ledger: Ledger, seen: Counter[str]) -> None:
-        self.left = False
-        self._ledger = ledger
-        self._seen = seen
-        self._askers: list[Caller] = []
-        self._by_ms = 0
-        self._over_at_ms: int | None = None  # when the node interrupted its runs
-        self._lingers_ms = 0  # until then, the node stays to refuse late client requests
+    def __init__(self, job_model: JobModel, coverage: Counter[str]) -> None:
+        self.has_left = False
+        self._job_model = job_model
+        self._coverage = coverage
+        self._callers: list[Caller] = []
+        self._deadline_ms = 0
+        self._stopped_at_ms: int | None = None  # when the node interrupted its runs
+        self._lingers_until_ms = 0  # until then, the node stays to refuse late client requests
 
-    def after(self, step: Step) -> None:
-        told = [effect.frame.messages for effect in step.effects if isinstance(effect, Send)]
+    def after_step(self, step: TraceStep) -> None:
+        outgoing = [effect.frame.messages for effect in step.effects if isinstance(effect, Send)]
         if any(
-            isinstance(one, ClientResponse) and one.ref == NOTIFICATION_REF for messages in told for one in messages
+            isinstance(item, ClientResponse) and item.ref == NOTIFICATION_REF
+            for messages in outgoing
+            for item in messages
         ):
-            self._lingers_ms = step.now_ms + LINGER_MS
-        for asker, call in step.calls:
+            self._lingers_until_ms = step.now_ms + LINGER_MS
+        for caller, call in step.calls:
             if isinstance(call, Leave):
-                self._askers.append(asker)
-                self._by_ms = step.now_ms + call.within_ms
+                self._callers.append(caller)
+                self._deadline_ms = step.now_ms + call.within_ms
         answers = step.answers()
-        goes_on = step.now_ms < self._lingers_ms or self._can_go_on(step)
-        over = bool(self._askers) and (step.now_ms >= self._by_ms or not goes_on)
-        if over and self._over_at_ms is None:
-            self._over_at_ms = step.now_ms
-        has_left = any(isinstance(told[0], LeaveResult) for told in answers.values())
+        can_progress = step.now_ms < self._lingers_until_ms or self._can_progress(step)
+        must_stop = bool(self._callers) and (step.now_ms >= self._deadline_ms or not can_progress)
+        if must_stop and self._stopped_at_ms is None:
+            self._stopped_at_ms = step.now_ms
+        replied_left = any(isinstance(outgoing[0], LeaveResult) for outgoing in answers.values())
         # Interrupted runs get time to stop. Whether the node waits for the right ones is checked with the limits.
-        may_wait = self._over_at_ms is not None and step.now_ms < self._over_at_ms + STOP_MS
-        is_stopping = may_wait and self._ledger.books.held_count > 0 and not has_left
-        over = over or (bool(self._askers) and self._over_at_ms is not None)
-        leaves = over and not is_stopping and not _is_unsettled(step)
-        lost = sum(job.state is not JobState.BROADCAST for job in self._ledger.books.live.values())
-        owed = {asker: [LeaveResult(lost)] for asker in self._askers} if leaves else {}
-        got = {asker: told for asker, told in answers.items() if isinstance(told[0], LeaveResult)}
-        if got != owed:
-            raise BrokenPromise(f"the shutdown call got the reply {text(got)}, expected {text(owed)}")
+        may_wait = self._stopped_at_ms is not None and step.now_ms < self._stopped_at_ms + STOP_MS
+        is_stopping = may_wait and self._job_model.state.assigned_count > 0 and not replied_left
+        must_stop = must_stop or (bool(self._callers) and self._stopped_at_ms is not None)
+        leaves = must_stop and not is_stopping and not _may_have_pending_work(step)
+        lost = sum(job.state is not JobState.BROADCAST for job in self._job_model.state.live.values())
+        expected = {caller: [LeaveResult(lost)] for caller in self._callers} if leaves else {}
+        actual = {caller: outgoing for caller, outgoing in answers.items() if isinstance(outgoing[0], LeaveResult)}
+        if actual != expected:
+            raise InvariantViolation(
+                f"the shutdown call got the reply {format_value(actual)}, expected {format_value(expected)}"
+            )
         if leaves:
-            self._askers, self.left = [], True
-            self._seen["left"] += 1
+            self._callers, self.has_left = [], True
+            self._coverage["left"] += 1
 
     @property
-    def is_over(self) -> bool:
+    def has_stopped(self) -> bool:
         """Whether the node has stopped starting jobs."""
-        return self._over_at_ms is not None
+        return self._stopped_at_ms is not None
 
-    def _can_go_on(self, step: Step) -> bool:
-        ledger = self._ledger
-        if ledger.books.held_count:
+    def _can_progress(self, step: TraceStep) -> bool:
+        job_model = self._job_model
+        if job_model.state.assigned_count:
             return True
-        waiting = [job for job in ledger.books.live.values() if job.state is JobState.READY]
-        return ledger.capacity > 0 and any(
-            job.task in ledger.specs and ledger.state_there(job.job) is not JobState.DELAYED for job in waiting
+        waiting = [job for job in job_model.state.live.values() if job.state is JobState.READY]
+        return job_model.capacity > 0 and any(
+            job.task in job_model.specs and job_model.engine_state(job.job) is not JobState.DELAYED for job in waiting
         )
 
 
-class Questions:
+class QueryChecker:
     """A checker that compares the replies to list, find, count, statistics and status queries with the model."""
 
-    def __init__(self, ledger: Ledger, plans: Schedules) -> None:
-        self._ledger = ledger
-        self._plans = plans
+    def __init__(self, job_model: JobModel, schedule_model: ScheduleModel) -> None:
+        self._job_model = job_model
+        self._schedule_model = schedule_model
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         if len(step.calls) != 1:
             return  # another call in the same frame may have changed the state after the query
         answers = step.answers()
-        for asker, call in step.calls:
-            if self._ledger.answers.asks_all(asker):
+        for caller, call in step.calls:
+            if self._job_model.reply_model.has_cluster_query(caller):
                 continue  # the reply includes data from other members
-            for answer in answers.get(asker, []):
+            for answer in answers.get(caller, []):
                 if isinstance(call, ListJobs) and isinstance(answer, JobList):
                     self._check_list(call, answer)
                 elif isinstance(call, FindJob) and isinstance(answer, (JobList, Refused)):
@@ -434,63 +451,71 @@ class Questions:
                 elif isinstance(answer, ClusterStatus):
                     self._check_status(answer)
 
-    def _listed(self, task: str | None = None) -> dict[JobId, None]:
+    def _expected_listing(self, task: str | None = None) -> dict[JobId, None]:
         """Return the ids that a list of live jobs must contain.
 
         The list includes upcoming occurrences, and shows the child jobs of a broadcast instead of the broadcast.
         """
         jobs = dict.fromkeys(
             job.job
-            for job in self._ledger.books.live.values()
+            for job in self._job_model.state.live.values()
             if job.state is not JobState.BROADCAST and (task is None or job.task == task)
         )
-        jobs.update((job, None) for name, job in self._plans.next_rounds() if task is None or name == task)
+        jobs.update(
+            (job, None) for name, job in self._schedule_model.next_occurrences() if task is None or name == task
+        )
         return jobs
 
     def _check_list(self, call: ListJobs, answer: JobList) -> None:
         if call.dead:
-            jobs = self._ledger.books.jobs
-            asked = {job: None for job in self._ledger.books.dead if call.task is None or jobs[job].task == call.task}
+            jobs = self._job_model.state.jobs
+            expected = {
+                job: None for job in self._job_model.state.dead if call.task is None or jobs[job].task == call.task
+            }
         else:
-            asked = self._listed(call.task)
+            expected = self._expected_listing(call.task)
         listed = [info.job for info in answer.jobs]
-        count = min(len(asked), call.limit) if call.limit else len(asked)
+        count = min(len(expected), call.limit) if call.limit else len(expected)
         if len(set(listed)) != len(listed):
-            raise BrokenPromise("a job list contains a duplicate")
-        if answer.total != len(asked) or len(listed) != count or not asked.keys() >= set(listed):
-            missing = [job for job in asked if job not in listed]
-            raise BrokenPromise(
-                f"{len(listed)} of {answer.total} jobs listed, expected {len(asked)}; missing {text(missing)}"
+            raise InvariantViolation("a job list contains a duplicate")
+        if answer.total != len(expected) or len(listed) != count or not expected.keys() >= set(listed):
+            missing = [job for job in expected if job not in listed]
+            raise InvariantViolation(
+                f"{len(listed)} of {answer.total} jobs listed, expected {len(expected)}; missing {format_value(missing)}"
             )
         for info in answer.jobs:
-            known = self._ledger.books.jobs.get(info.job)
+            known = self._job_model.state.jobs.get(info.job)
             if known is not None and (info.task, info.params) != (known.task, known.params):
-                raise BrokenPromise(f"a job is wrongly listed as {text(info)}", info.job)
+                raise InvariantViolation(f"a job is wrongly listed as {format_value(info)}", info.job)
 
     def _check_found(self, call: FindJob, answer: JobList | Refused) -> None:
-        here = call.job in self._ledger.books.dead or call.job in self._ledger.books.live
-        planned = call.job in (job for _, job in self._plans.next_rounds())
+        is_present = call.job in self._job_model.state.dead or call.job in self._job_model.state.live
+        planned = call.job in (job for _, job in self._schedule_model.next_occurrences())
         found = isinstance(answer, JobList) and [info.job for info in answer.jobs] == [call.job]
-        if found is not (here or planned):
-            raise BrokenPromise(f"P7: a job lookup got the wrong reply {text(answer)}", call.job)
+        if found is not (is_present or planned):
+            raise InvariantViolation(f"P7: a job lookup got the wrong reply {format_value(answer)}", call.job)
 
     def _check_count(self, answer: JobCounts) -> None:
-        count = len(self._listed())
-        held = answer.queues["local"] + answer.queues["processing"]
-        if sum(answer.queues.values()) != count or held != self._ledger.books.held_count:
-            raise BrokenPromise(
-                f"job counts are {answer.queues}, expected {count} jobs with {self._ledger.books.held_count} assigned"
+        count = len(self._expected_listing())
+        assigned_count = answer.queues["local"] + answer.queues["processing"]
+        if sum(answer.queues.values()) != count or assigned_count != self._job_model.state.assigned_count:
+            raise InvariantViolation(
+                f"job counts are {answer.queues}, expected {count} jobs with {self._job_model.state.assigned_count} assigned"
             )
 
     def _check_stats(self, answer: Stats) -> None:
-        asked = {name: self._ledger.books.counters[name] for name in answer.totals}
-        if asked != answer.totals:
-            raise BrokenPromise(f"statistics are {answer.totals}, expected {asked}")
+        expected = {name: self._job_model.state.counters[name] for name in answer.totals}
+        if expected != answer.totals:
+            raise InvariantViolation(f"statistics are {answer.totals}, expected {expected}")
 
     def _check_status(self, answer: ClusterStatus) -> None:
         self._check_count(JobCounts(answer.queues))
-        waiting = {job.task for job in self._ledger.books.live.values() if job.task not in self._ledger.specs}
-        plans = {plan.task for plan in answer.schedules if plan.due_in_ms is not None}
-        asked = {task for task, _ in self._plans.next_rounds()}
-        if answer.dead != len(self._ledger.books.dead) or not set(answer.missing) <= waiting or plans != asked:
-            raise BrokenPromise(f"wrong cluster status: {text(answer)}")
+        waiting = {job.task for job in self._job_model.state.live.values() if job.task not in self._job_model.specs}
+        schedules = {schedule.task for schedule in answer.schedules if schedule.due_in_ms is not None}
+        expected = {task for task, _ in self._schedule_model.next_occurrences()}
+        if (
+            answer.dead != len(self._job_model.state.dead)
+            or not set(answer.missing) <= waiting
+            or schedules != expected
+        ):
+            raise InvariantViolation(f"wrong cluster status: {format_value(answer)}")

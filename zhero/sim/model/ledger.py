@@ -30,9 +30,9 @@ from ...core.schema.values import (
     TaskSpec,
     child_job_id,
 )
-from ..story import BrokenPromise, Step, text
-from .answers import Answers
-from .books import CANCELLED, Books, Job
+from ..story import InvariantViolation, TraceStep, format_value
+from .answers import ReplyModel
+from .books import CANCELLED, ModelJob, ModelState
 
 _COMPARE_ALL_EVERY = 50
 _STATES = {
@@ -45,7 +45,7 @@ _STATES = {
 """The engine states that match each model state. For example, the model does not distinguish ready from delayed."""
 
 
-class Ledger:
+class JobModel:
     """A model of all jobs on a single node (P1, P2, P3, P5 and P7).
 
     Attributes:
@@ -54,123 +54,123 @@ class Ledger:
         is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
     """
 
-    def __init__(self, engine: Engine, limits: Limits, seen: Counter[str], answer_ms: int) -> None:
-        self.books = Books(engine, limits, seen)
+    def __init__(self, engine: Engine, limits: Limits, coverage: Counter[str], answer_ms: int) -> None:
+        self.state = ModelState(engine, limits, coverage)
         self.specs: dict[str, TaskSpec] = {}
         self.capacity = 0
-        self.doubtful = False
-        self.answers = Answers(engine, self.books, self.specs, limits, seen, answer_ms)
+        self.is_unconfirmed = False
+        self.reply_model = ReplyModel(engine, self.state, self.specs, limits, coverage, answer_ms)
         self._engine = engine
-        self._seen = seen
+        self._coverage = coverage
         self._steps_count = 0
 
-    def unfinished(self, until_ms: int) -> list[Job]:
+    def unfinished(self, until_ms: int) -> list[ModelJob]:
         """Return the runnable live jobs accepted up to `until_ms`.
 
         Later jobs are excluded because periodic tasks never stop creating them.
         """
-        live = self.books.live.values()
+        live = self.state.live.values()
         return [job for job in live if job.accepted_ms <= until_ms and (job.task in self.specs or job.parent)]
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         """Apply a step to the model and compare the result with the engine.
 
         Raises:
             InvariantViolation: The engine differs from the model.
         """
-        self.books.begin()
-        self.answers.begin(step)
+        self.state.begin_step()
+        self.reply_model.begin_step(step)
         for _, entry in step.entries:
             if isinstance(entry, PrimaryRejoined):
-                self.books.rehome(entry.primary)
+                self.state.set_incarnation(entry.primary)
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
-                self.doubtful = isinstance(effect.event, ProcessPaused)
-        told = step.answers()
+                self.is_unconfirmed = isinstance(effect.event, ProcessPaused)
+        replies = step.answers()
         ignored = self._on_input(step)
-        for asker, call in step.calls:
-            self.answers.on_call(asker, call, told, step)
-        for home, entry in step.entries:
+        for caller, call in step.calls:
+            self.reply_model.on_call(caller, call, replies, step)
+        for shard_name, entry in step.entries:
             if isinstance(entry, BroadcastStarted):
-                self._on_spread(entry, step)
+                self._on_fan_out(entry, step)
             elif isinstance(entry, Done):
                 self._on_done(entry, step)
             elif isinstance(entry, ScheduleAdvanced):
-                self._on_advanced(entry, home, step)
-        self.answers.check(told)
+                self._on_advanced(entry, shard_name, step)
+        self.reply_model.check(replies)
         for effect in step.effects:
             if isinstance(effect, Start):
                 for run in effect.runs:
                     self._on_start(run, step)
-        self._check_facts(step, ignored)
+        self._check_events(step, ignored)
         self._compare()
 
-    def _on_input(self, step: Step) -> int:
+    def _on_input(self, step: TraceStep) -> int:
         """Apply the step's input, and return the number of executor reports that the engine must ignore."""
-        if step.what == "tick":
-            self.books.ticked_ms = step.now_ms
-            self.answers.check_gathers(step)
-        elif step.what == "define":
+        if step.method == "tick":
+            self.state.ticked_ms = step.now_ms
+            self.reply_model.check_query_deadlines(step)
+        elif step.method == "define":
             self.specs.clear()
-            self.specs.update((spec.name, spec) for spec in step.given)
-        elif step.what == "capacity":
-            self.capacity = step.given
-        elif step.what == "started":
-            self._on_started(step.given)
-        elif step.what == "cannot_stop":
-            self._on_cannot_stop(step.given)
-        elif step.what == "give_up":
-            self.books.waiters.pop(step.given, None)
-        return self._on_finished(step.given, step) if step.what == "finished" else 0
+            self.specs.update((spec.name, spec) for spec in step.argument)
+        elif step.method == "capacity":
+            self.capacity = step.argument
+        elif step.method == "started":
+            self._on_started(step.argument)
+        elif step.method == "cannot_stop":
+            self._on_cannot_stop(step.argument)
+        elif step.method == "give_up":
+            self.state.waiters.pop(step.argument, None)
+        return self._on_finished(step.argument, step) if step.method == "finished" else 0
 
     # --- executor reports ---------------------------------------------------------------------------------------------
 
     def _on_started(self, jobs: list[JobId]) -> None:
-        for one in jobs:
-            job = self.books.jobs[one]
+        for job_id in jobs:
+            job = self.state.jobs[job_id]
             if job.state is JobState.ASSIGNED and not job.started:
                 job.started = True
-                self.books.counters["started"] += 1
+                self.state.counters["started"] += 1
 
-    def _on_finished(self, reports: list[RunReport], step: Step) -> int:
+    def _on_finished(self, reports: list[RunReport], step: TraceStep) -> int:
         """Apply the reports of finished runs, and return the number of stale reports among them."""
         ignored = 0
         for report in reports:
-            job = self.books.jobs.get(report.job)
+            job = self.state.jobs.get(report.job)
             if job is None or job.state is not JobState.ASSIGNED or job.attempt != report.attempt:
                 ignored += 1
                 continue
-            again = report.disposition in (Disposition.RETRY, Disposition.SNOOZE)
+            runs_again = report.disposition in (Disposition.RETRY, Disposition.SNOOZE)
             if report.disposition is Disposition.DONE:
-                self.books.end(job, report.outcome, step.now_ms)
-            elif report.disposition is Disposition.CANCELLED or (again and job.cancel_asked):
-                self.books.end(job, CANCELLED, step.now_ms)
-            elif again:
-                not_before_us = step.own_us + max(1, report.delay_ms) * 1000
-                self.books.wait(job, not_before_us, counted=report.disposition is Disposition.RETRY)
+                self.state.finish(job, report.outcome, step.now_ms)
+            elif report.disposition is Disposition.CANCELLED or (runs_again and job.cancel_requested):
+                self.state.finish(job, CANCELLED, step.now_ms)
+            elif runs_again:
+                not_before_us = step.node_clock_us + max(1, report.delay_ms) * 1000
+                self.state.requeue(job, not_before_us, counted=report.disposition is Disposition.RETRY)
             else:
-                self.books.die(job, report.outcome, step.now_ms)
-        self._seen["late report ignored"] += ignored
+                self.state.dead_letter(job, report.outcome, step.now_ms)
+        self._coverage["late report ignored"] += ignored
         return ignored
 
     def _on_cannot_stop(self, job: JobId) -> None:
         """Expect a negative reply to each cancel call for an uninterruptible job or for its broadcast."""
-        self._seen["cannot stop"] += 1
-        parent = self.books.jobs[job].parent
-        for asker, (awaited, cancel) in list(self.books.waiters.items()):
+        self._coverage["cannot stop"] += 1
+        parent = self.state.jobs[job].parent
+        for caller, (awaited, cancel) in list(self.state.waiters.items()):
             if cancel and awaited in (job, parent):
-                del self.books.waiters[asker]
-                self.books.owed.append((asker, ActionResult(False)))
+                del self.state.waiters[caller]
+                self.state.owed_replies.append((caller, ActionResult(False)))
 
     # --- engine decisions ---------------------------------------------------------------------------------------------
 
-    def _on_advanced(self, entry: ScheduleAdvanced, home: str, step: Step) -> None:
+    def _on_advanced(self, entry: ScheduleAdvanced, shard_name: str, step: TraceStep) -> None:
         header = entry.header
-        if self.books.is_here(entry.job):
-            raise BrokenPromise("P4: an existing occurrence was created again", entry.job, header.task)
-        made = Job(
+        if self.state.is_present(entry.job):
+            raise InvariantViolation("P4: an existing occurrence was created again", entry.job, header.task)
+        created = ModelJob(
             entry.job,
             header.task,
             header.scope,
@@ -179,67 +179,73 @@ class Ledger:
             step.now_ms,
             0,
             header.result_ttl_ms,
-            home,
+            shard_name,
             number=entry.number,
         )
-        self.books.enter(made)
+        self.state.add(created)
 
-    def _on_spread(self, entry: BroadcastStarted, step: Step) -> None:
-        whole = self.books.jobs.get(entry.job)
-        if whole is None or whole.scope != "all" or whole.state is not JobState.READY:
-            raise BrokenPromise(f"P5: {text(whole)} was fanned out but is not a ready broadcast", entry.job)
-        if step.own_us < whole.not_before_us:
-            raise BrokenPromise("P3: a broadcast was fanned out early", entry.job)
-        if whole.task not in self.specs:
-            raise BrokenPromise("P1: a broadcast was fanned out although no member has its task", entry.job)
-        busy = whole.number > 0 and self._is_busy(whole.task)
+    def _on_fan_out(self, entry: BroadcastStarted, step: TraceStep) -> None:
+        broadcast = self.state.jobs.get(entry.job)
+        if broadcast is None or broadcast.scope != "all" or broadcast.state is not JobState.READY:
+            raise InvariantViolation(
+                f"P5: {format_value(broadcast)} was fanned out but is not a ready broadcast", entry.job
+            )
+        if step.node_clock_us < broadcast.not_before_us:
+            raise InvariantViolation("P3: a broadcast was fanned out early", entry.job)
+        if broadcast.task not in self.specs:
+            raise InvariantViolation("P1: a broadcast was fanned out although no member has its task", entry.job)
+        busy = broadcast.number > 0 and self._is_busy(broadcast.task)
         me = self._engine.me.incarnation
-        able = self.capacity > 0 and not busy and self._part_is_free(entry.job)
+        able = self.capacity > 0 and not busy and self._child_id_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
-            raise BrokenPromise(f"P5: a broadcast was fanned out to the wrong members, able={able}", entry.job)
-        self._seen["broadcast"] += able
-        self._seen["occurrence skipped by a busy member"] += busy
-        self.books.spread(whole, entry.members, entry.skipped, step.now_ms)
+            raise InvariantViolation(f"P5: a broadcast was fanned out to the wrong members, able={able}", entry.job)
+        self._coverage["broadcast"] += able
+        self._coverage["occurrence skipped by a busy member"] += busy
+        self.state.fan_out(broadcast, entry.members, entry.skipped, step.now_ms)
 
-    def _on_done(self, entry: Done, step: Step) -> None:
+    def _on_done(self, entry: Done, step: TraceStep) -> None:
         """Check the child jobs that the engine finishes as skipped or lost because their task was removed."""
-        for one, outcome in zip(entry.jobs, entry.outcomes, strict=True):
+        for job_id, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             if outcome.status not in (Status.SKIPPED, Status.LOST):
                 continue
-            part = self.books.jobs.get(one)
-            if part is None or part.parent == NO_JOB or not part.is_live:
+            child = self.state.jobs.get(job_id)
+            if child is None or child.parent == NO_JOB or not child.is_live:
                 continue
-            right = Status.LOST if part.attempt else Status.SKIPPED
-            gone = part.task not in self.specs and step.own_us >= part.not_before_us
-            if part.state is not JobState.READY or not gone or outcome.status is not right:
-                raise BrokenPromise(f"P5: {text(part)} wrongly finished as {outcome.status.value}", one)
-            self._seen["child job of a removed task"] += 1
-            self.books.end(part, outcome, step.now_ms)
+            expected_status = Status.LOST if child.attempt else Status.SKIPPED
+            gone = child.task not in self.specs and step.node_clock_us >= child.not_before_us
+            if child.state is not JobState.READY or not gone or outcome.status is not expected_status:
+                raise InvariantViolation(
+                    f"P5: {format_value(child)} wrongly finished as {outcome.status.value}", job_id
+                )
+            self._coverage["child job of a removed task"] += 1
+            self.state.finish(child, outcome, step.now_ms)
 
     def _is_busy(self, task: str) -> bool:
         """Return whether an earlier occurrence of a broadcast task still has an unfinished child job."""
         return any(
-            other.state is JobState.BROADCAST and other.task == task and other.number and other.open
-            for other in self.books.live.values()
+            other.state is JobState.BROADCAST and other.task == task and other.number and other.open_children
+            for other in self.state.live.values()
         )
 
-    def _part_is_free(self, job: JobId) -> bool:
+    def _child_id_is_free(self, job: JobId) -> bool:
         """Return whether the child job's id is unused. A revived child of an older broadcast may still have it."""
-        part = self.books.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
-        return part is None or not part.is_live
+        child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
+        return child is None or not child.is_live
 
-    def _on_start(self, run: Run, step: Step) -> None:
-        job = self.books.jobs.get(run.job)
+    def _on_start(self, run: Run, step: TraceStep) -> None:
+        job = self.state.jobs.get(run.job)
         if job is None:
-            raise BrokenPromise("P3: a job started that was never enqueued", run.job)
+            raise InvariantViolation("P3: a job started that was never enqueued", run.job)
         if job.state is not JobState.READY:
-            raise BrokenPromise(f"P2: a job started in state {job.state.value} ({text(job.outcome)})", run.job)
-        if step.own_us < job.not_before_us:
-            raise BrokenPromise(f"P3: a job started {job.not_before_us - step.own_us} us early", run.job)
+            raise InvariantViolation(
+                f"P2: a job started in state {job.state.value} ({format_value(job.outcome)})", run.job
+            )
+        if step.node_clock_us < job.not_before_us:
+            raise InvariantViolation(f"P3: a job started {job.not_before_us - step.node_clock_us} us early", run.job)
         if job.task not in self.specs:
-            raise BrokenPromise("a job started although its task is not defined", run.job)
+            raise InvariantViolation("a job started although its task is not defined", run.job)
         number = 0 if job.revived else job.number
-        asked = (
+        expected = (
             job.task,
             job.priority,
             job.params,
@@ -250,55 +256,65 @@ class Ledger:
             number,
         )
         header = run.header
-        given = (header.task, header.priority, run.params, header.carried)
-        got = (*given, run.enqueued_at_ms, run.attempt, run.tries, run.number)
-        if asked != got:
-            raise BrokenPromise(f"P3: expected a run with {text(asked)}, got {text(got)}", run.job)
-        self.books.lend(job)
-        if self.books.held_count > self.capacity:
-            raise BrokenPromise(
-                f"{self.books.held_count} jobs are assigned, but the capacity is {self.capacity}", run.job
+        content = (header.task, header.priority, run.params, header.carried)
+        actual = (*content, run.enqueued_at_ms, run.attempt, run.tries, run.number)
+        if expected != actual:
+            raise InvariantViolation(
+                f"P3: expected a run with {format_value(expected)}, got {format_value(actual)}", run.job
+            )
+        self.state.assign(job)
+        if self.state.assigned_count > self.capacity:
+            raise InvariantViolation(
+                f"{self.state.assigned_count} jobs are assigned, but the capacity is {self.capacity}", run.job
             )
 
     # --- checks ---------------------------------------------------------------------------------------------------
 
-    def _check_facts(self, step: Step, ignored: int) -> None:
-        facts = [effect.event for effect in step.effects if isinstance(effect, Emit)]
+    def _check_events(self, step: TraceStep, ignored: int) -> None:
+        events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
         # Compare the order within each shard only, because the entries of different shards have no defined order.
-        jobs = self.books.jobs
-        told = [fact.job for fact in facts if isinstance(fact, DeadLetterDropped)]
-        told.sort(key=lambda job: jobs[job].home)
-        displaced = sorted(self.books.displaced, key=lambda job: jobs[job].home)
-        if told != displaced:
-            raise BrokenPromise(f"expected evictions {text(displaced)}, but events name {text(told)}", *displaced)
-        count = sum(isinstance(fact, ReportIgnored) for fact in facts)
+        jobs = self.state.jobs
+        reported = [event.job for event in events if isinstance(event, DeadLetterDropped)]
+        reported.sort(key=lambda job: jobs[job].shard_name)
+        displaced = sorted(self.state.displaced, key=lambda job: jobs[job].shard_name)
+        if reported != displaced:
+            raise InvariantViolation(
+                f"expected evictions {format_value(displaced)}, but events name {format_value(reported)}", *displaced
+            )
+        count = sum(isinstance(event, ReportIgnored) for event in events)
         if count != ignored:
-            raise BrokenPromise(f"{count} executor reports were ignored, expected {ignored}")
+            raise InvariantViolation(f"{count} executor reports were ignored, expected {ignored}")
 
     def _compare(self) -> None:
         """Check that the engine's jobs, dead letters and byte count match the model."""
-        books = self.books
-        if self.answers.put_in:
-            raise BrokenPromise("P3: a job was created that was never enqueued", *self.answers.put_in)
+        state = self.state
+        if self.reply_model.unexplained_puts:
+            raise InvariantViolation(
+                "P3: a job was created that was never enqueued", *self.reply_model.unexplained_puts
+            )
         self._steps_count += 1
-        everything = self._steps_count % _COMPARE_ALL_EVERY == 0
-        for job in books.jobs if everything else books.touched:
-            state, known = self.state_there(job), books.jobs[job]
-            if state not in _STATES[known.state]:
-                raise BrokenPromise(f"P1: a job is {state.value}, expected {known.state.value}", job, known.task)
-        slices = [log.shard for log in self._engine.shards]
-        got = (sum(map(len, slices)), sum(len(shard.dead) for shard in slices), sum(shard.bytes for shard in slices))
-        asked = (len(books.live), len(books.dead), books.bytes)
-        if got != asked:
-            raise BrokenPromise(f"P1: (live, dead, bytes) are {got}, expected {asked}")
+        compares_all = self._steps_count % _COMPARE_ALL_EVERY == 0
+        for job in state.jobs if compares_all else state.touched:
+            job_state, known = self.engine_state(job), state.jobs[job]
+            if job_state not in _STATES[known.state]:
+                raise InvariantViolation(
+                    f"P1: a job is {job_state.value}, expected {known.state.value}", job, known.task
+                )
+        shards = [log.shard for log in self._engine.shards]
+        actual = (sum(map(len, shards)), sum(len(shard.dead) for shard in shards), sum(shard.bytes for shard in shards))
+        expected = (len(state.live), len(state.dead), state.bytes)
+        if actual != expected:
+            raise InvariantViolation(f"P1: (live, dead, bytes) are {actual}, expected {expected}")
 
-    def state_there(self, job: JobId) -> JobState:
+    def engine_state(self, job: JobId) -> JobState:
         """Return the state of a job in the engine.
 
         Raises:
             InvariantViolation: The job is in two shards.
         """
-        states = [state for log in self._engine.shards if (state := log.shard.state(job)) is not JobState.ABSENT]
+        states = [
+            job_state for log in self._engine.shards if (job_state := log.shard.state(job)) is not JobState.ABSENT
+        ]
         if len(states) > 1:
-            raise BrokenPromise("P1: a job is in two shards", job)
+            raise InvariantViolation("P1: a job is in two shards", job)
         return states[0] if states else JobState.ABSENT

@@ -7,20 +7,20 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from ..surroundings.clock import Clock
+from ..surroundings.clock import SimClock
 
 
-class World(Protocol):
+class SimScheduler(Protocol):
     """The parts of a simulation that timers and event loops need."""
 
     rng: Random
     now_us: int
-    seen: Counter[str]
+    coverage: Counter[str]
 
-    def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
 
 
-class Alarm:
+class SimAlarm:
     """The deadline timer of one simulated node.
 
     Args:
@@ -30,11 +30,15 @@ class Alarm:
     """
 
     def __init__(
-        self, world: World, clock: Clock, do: Callable[[Callable[[], None]], None], tick: Callable[[], None]
+        self,
+        simulation: SimScheduler,
+        clock: SimClock,
+        submit: Callable[[Callable[[], None]], None],
+        tick: Callable[[], None],
     ) -> None:
-        self._world = world
+        self._simulation = simulation
         self._clock = clock
-        self._do = do
+        self._submit = submit
         self._tick = tick
         self._at_ms: int | None = None
         self._number = 0
@@ -47,22 +51,22 @@ class Alarm:
         self._number += 1
         if deadline_ms is None:
             return
-        world, number = self._world, self._number
+        simulation, number = self._simulation, self._number
         at_us = self._clock.true_us(deadline_ms)
-        chance = world.rng.random()
+        chance = simulation.rng.random()
         if chance < 0.03:
-            world.seen["tick early"] += 1
-            at_us -= world.rng.randint(1, 5_000)
+            simulation.coverage["tick early"] += 1
+            at_us -= simulation.rng.randint(1, 5_000)
         elif chance < 0.15:
-            world.seen["tick late"] += 1
-            at_us += world.rng.randint(1, 20_000)
-        world.later(max(0, at_us - world.now_us), lambda: self._do(lambda: self._ring(number)))
+            simulation.coverage["tick late"] += 1
+            at_us += simulation.rng.randint(1, 20_000)
+        simulation.call_later(max(0, at_us - simulation.now_us), lambda: self._submit(lambda: self._fire(number)))
 
-    def _ring(self, number: int) -> None:
+    def _fire(self, number: int) -> None:
         if number != self._number:
             return
         self._at_ms = None
         self._tick()
-        if self._world.rng.random() < 0.03:
-            self._world.seen["tick twice"] += 1
+        if self._simulation.rng.random() < 0.03:
+            self._simulation.coverage["tick twice"] += 1
             self._tick()

@@ -30,62 +30,68 @@ from ...core.schema.requests import (
     Welcome,
 )
 from ...core.schema.values import IdSource, Incarnation, MemberInfo, NodeId
-from ..surroundings.network import Channel, Network
+from ..surroundings.network import SimChannel, SimNetwork
 from ..workload import Workload
 
-Later = Callable[[int, Callable[[], None]], None]
+CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
 
-_PATIENCE_US = (300_000, 3_000_000)
-_AGAIN_MAX_COUNT = 3
+_REPLY_TIMEOUT_US = (300_000, 3_000_000)
+_RESENDS_MAX_COUNT = 3
 
 
-class Callee(Protocol):
+class SimCallTarget(Protocol):
     """A simulated node, as code in its own process sees it."""
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call. The reply arrives through `SimLocalCaller.on_reply`."""
         ...
 
-    def give_up(self, ref: int) -> None:
+    def abandon_call(self, ref: int) -> None:
         """Stop waiting for the reply to a call."""
         ...
 
 
-class LocalCaller:
+class SimLocalCaller:
     """Simulated application code that calls the node in its own process."""
 
     def __init__(
-        self, node: Callee, workload: Workload, rng: Random, later: Later, pace_ms: int, seen: Counter[str]
+        self,
+        node: SimCallTarget,
+        workload: Workload,
+        rng: Random,
+        call_later: CallLater,
+        call_interval_ms: int,
+        coverage: Counter[str],
     ) -> None:
-        self.asking = False
+        self.is_active = False
         self.answers: dict[int, Answer] = {}
         self._node = node
         self._workload = workload
         self._rng = rng
-        self._later = later
-        self._pace_ms = pace_ms
-        self._seen = seen
+        self._call_later = call_later
+        self._call_interval_ms = call_interval_ms
+        self._coverage = coverage
         self._ids = IdSource(rng.getrandbits(64))
         self._ref = 0
-        self._open: dict[int, Call] = {}
+        self._pending: dict[int, Call] = {}
 
     def start(self) -> None:
         """Make random calls until `is_active` is set to false."""
-        self.asking = True
-        self._go_on()
+        self.is_active = True
+        self._call_and_repeat()
 
-    def ask(self, call: Call) -> int:
+    def call(self, call: Call) -> int:
         """Make one call now.
 
         Returns:
             The key under which the reply will appear in `answers`.
         """
         self._ref = ref = self._ref + 1
-        self._open[ref] = call
+        self._pending[ref] = call
         self._node.call(ref, call)
-        if ref in self._open and isinstance(call, AwaitResult) and self._rng.random() < 0.2:
-            self._later(self._rng.randint(0, 2_000_000), lambda: self._give_up(ref))
+        if ref in self._pending and isinstance(call, AwaitResult) and self._rng.random() < 0.2:
+            self._call_later(self._rng.randint(0, 2_000_000), lambda: self._abandon(ref))
         return ref
 
     def ids(self) -> IdSource:
@@ -94,32 +100,32 @@ class LocalCaller:
 
     def on_reply(self, ref: int, answer: Answer) -> None:
         """Record the reply to a call, and sometimes await one of the accepted jobs."""
-        call = self._open.pop(ref, None)
+        call = self._pending.pop(ref, None)
         if call is None:
             return  # the call was abandoned just before the reply arrived
         self.answers[ref] = answer
-        self._workload.note(call, answer)
-        if isinstance(answer, Accepted) and self.asking and self._rng.random() < 0.3:
+        self._workload.record_answer(call, answer)
+        if isinstance(answer, Accepted) and self.is_active and self._rng.random() < 0.3:
             job = self._rng.choice(answer.jobs)
-            self._later(self._rng.randint(0, 3_000), lambda: self._follow(AwaitResult(job)))
+            self._call_later(self._rng.randint(0, 3_000), lambda: self._call_if_active(AwaitResult(job)))
 
-    def _follow(self, call: Call) -> None:
-        if self.asking:
-            self.ask(call)
+    def _call_if_active(self, call: Call) -> None:
+        if self.is_active:
+            self.call(call)
 
-    def _go_on(self) -> None:
-        if not self.asking:
+    def _call_and_repeat(self) -> None:
+        if not self.is_active:
             return
-        self.ask(self._workload.draw(self._ids))
-        self._later(int(self._rng.expovariate(1) * self._pace_ms * 1000), self._go_on)
+        self.call(self._workload.draw(self._ids))
+        self._call_later(int(self._rng.expovariate(1) * self._call_interval_ms * 1000), self._call_and_repeat)
 
-    def _give_up(self, ref: int) -> None:
-        if self._open.pop(ref, None) is not None:
-            self._seen["caller gave up"] += 1
-            self._node.give_up(ref)
+    def _abandon(self, ref: int) -> None:
+        if self._pending.pop(ref, None) is not None:
+            self._coverage["caller gave up"] += 1
+            self._node.abandon_call(ref)
 
 
-class Client:
+class SimClient:
     """A simulated program that is not a member and calls a node over the network.
 
     Args:
@@ -130,81 +136,85 @@ class Client:
         address: The client's own address, at which no process listens.
     """
 
-    is_stopped = False
+    is_paused = False
 
     def __init__(
         self,
         name: str,
         endpoints: list[str],
         workload: Workload,
-        network: Network,
+        network: SimNetwork,
         rng: Random,
-        later: Later,
-        pace_ms: int,
-        seen: Counter[str],
+        call_later: CallLater,
+        call_interval_ms: int,
+        coverage: Counter[str],
     ) -> None:
-        self.place = name
-        self.life = Incarnation(NodeId(rng.randbytes(16)), rng.randint(1, 1 << 40), 0)
+        self.address = name
+        self.incarnation = Incarnation(NodeId(rng.randbytes(16)), rng.randint(1, 1 << 40), 0)
         self._endpoints = endpoints
         self._endpoint = rng.choice(endpoints)
         self._workload = workload
         self._network = network
         self._rng = rng
-        self._later = later
-        self._pace_ms = pace_ms
-        self._seen = seen
+        self._call_later = call_later
+        self._call_interval_ms = call_interval_ms
+        self._coverage = coverage
         self._ids = IdSource(rng.getrandbits(64))
         self._ref = 0
-        self._open: dict[int, Call] = {}
-        self._asked: dict[int, Incarnation] = {}  # request reference -> the node that first received the enqueue call
-        self._channel: Channel | None = None
-        self._met: Incarnation | None = None  # the node at the endpoint, as far as the client knows
-        self._asking = False
-        self._gone = False
+        self._pending: dict[int, Call] = {}
+        self._enqueue_targets: dict[
+            int, Incarnation
+        ] = {}  # request reference -> the node that first received the enqueue call
+        self._channel: SimChannel | None = None
+        self._peer: Incarnation | None = None  # the node at the endpoint, as far as the client knows
+        self._is_active = False
+        self._has_vanished = False
 
     def start(self) -> None:
         """Connect, and make random calls until stopped."""
-        self._asking = True
-        self._come()
-        self._go_on()
+        self._is_active = True
+        self._connect()
+        self._call_and_repeat()
 
     def stop(self) -> None:
         """Stop making new calls."""
-        self._asking = False
+        self._is_active = False
 
     def receive(self, frame: Frame) -> None:
         """Handle a frame from the node."""
         for message in frame.messages:
             if isinstance(message, ClientResponse) and not message.more:
-                call = self._open.pop(message.ref, None)
+                call = self._pending.pop(message.ref, None)
                 if call is not None:
-                    self._workload.note(call, message.answer)
+                    self._workload.record_answer(call, message.answer)
             elif isinstance(message, Welcome):
-                self._seen["welcome"] += 1
-                self._met = message.member.incarnation
+                self._coverage["welcome"] += 1
+                self._peer = message.member.incarnation
 
-    def _come(self) -> None:
-        if not self._gone:
-            self._leave()
-            self._channel = self._network.open(self, self._endpoint, self._forget, self.receive)
-            self._say([Hello()])
+    def _connect(self) -> None:
+        if not self._has_vanished:
+            self._disconnect()
+            self._channel = self._network.open(self, self._endpoint, self._forget_peer, self.receive)
+            self._send([Hello()])
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         """Close the connection and forget the peer, which may be gone."""
-        self._met = None
+        self._peer = None
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
-    def _forget(self) -> None:
+    def _forget_peer(self) -> None:
         """Forget the peer, which may be gone. Later frames are addressed to any node at the endpoint."""
-        self._met = None
+        self._peer = None
 
-    def _say(self, messages: list[Message]) -> None:
+    def _send(self, messages: list[Message]) -> None:
         if self._channel is not None:
-            self._channel.send(Frame(self.life, self._met, [it for it in messages if self._may_say(it)]))
+            self._channel.send(
+                Frame(self.incarnation, self._peer, [message for message in messages if self._may_send(message)])
+            )
 
-    def _may_say(self, message: Message) -> bool:
+    def _may_send(self, message: Message) -> bool:
         """Return whether a message may be sent to the current peer.
 
         An enqueue call goes only to a known node, and is never repeated to a different node, which might not know the
@@ -212,94 +222,96 @@ class Client:
         """
         if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
             return True
-        return self._met is not None and self._asked.setdefault(message.ref, self._met) == self._met
+        return self._peer is not None and self._enqueue_targets.setdefault(message.ref, self._peer) == self._peer
 
-    def _go_on(self) -> None:
-        if not self._asking:
+    def _call_and_repeat(self) -> None:
+        if not self._is_active:
             return
-        self._act()
-        self._later(int(self._rng.expovariate(1) * self._pace_ms * 2000), self._go_on)
+        self._do_random_action()
+        self._call_later(int(self._rng.expovariate(1) * self._call_interval_ms * 2000), self._call_and_repeat)
 
-    def _act(self) -> None:
+    def _do_random_action(self) -> None:
         chance = self._rng.random()
         if chance < 0.03:
-            self._break()
+            self._lose_connection()
         elif chance < 0.06:
-            self._seen["garbage"] += 1
+            self._coverage["garbage"] += 1
             # Use an unrelated reference and unrelated job ids. Otherwise one flipped bit could turn them into those of
             # a real request.
-            others = Random(f"{self.life.boot} {self._ref} {self._seen['garbage']}")
-            call = self._workload.draw(IdSource(others.getrandbits(64)))
-            frame = Frame(self.life, self._met, [ClientRequest(others.getrandbits(40), call)])
+            garbage_rng = Random(f"{self.incarnation.boot} {self._ref} {self._coverage['garbage']}")
+            call = self._workload.draw(IdSource(garbage_rng.getrandbits(64)))
+            frame = Frame(self.incarnation, self._peer, [ClientRequest(garbage_rng.getrandbits(40), call)])
             if self._channel is not None:
-                self._channel.send_bytes(self._network.spoil(frame))
+                self._channel.send_bytes(self._network.corrupt(frame))
         elif chance < 0.08:
-            self._seen["invalid message"] += 1
-            self._say([self._senseless()])
+            self._coverage["invalid message"] += 1
+            self._send([self._draw_invalid_message()])
         else:
-            self._ask()
+            self._send_call()
 
-    def _ask(self) -> None:
+    def _send_call(self) -> None:
         call = self._workload.draw(self._ids)
-        messages: list[Message] = [self._request(call)]
+        messages: list[Message] = [self._new_request(call)]
         if isinstance(call, Enqueue) and call.jobs and self._rng.random() < 0.2:
             job = self._rng.choice(call.jobs)[0]
             messages += [
-                self._request(FindJob(job)),
-                self._request(self._rng.choice((CancelJob(job), AwaitResult(job)))),
+                self._new_request(FindJob(job)),
+                self._new_request(self._rng.choice((CancelJob(job), AwaitResult(job)))),
             ]
-            self._seen["several messages in a frame"] += 1
-        self._say(messages)
+            self._coverage["several messages in a frame"] += 1
+        self._send(messages)
         if self._rng.random() < 0.04:
-            self._seen["frame sent twice"] += 1
-            self._say(messages)
-        self._expect(messages, 0)
+            self._coverage["frame sent twice"] += 1
+            self._send(messages)
+        self._set_reply_timeout(messages, 0)
 
-    def _request(self, call: Call) -> ClientRequest:
+    def _new_request(self, call: Call) -> ClientRequest:
         self._ref += 1
-        self._open[self._ref] = call
+        self._pending[self._ref] = call
         return ClientRequest(self._ref, call)
 
-    def _expect(self, messages: list[Message], again: int) -> None:
+    def _set_reply_timeout(self, messages: list[Message], resends_count: int) -> None:
         """Set a timeout after which unanswered requests are resent and eventually abandoned."""
-        self._later(self._rng.randint(*_PATIENCE_US), lambda: self._look(messages, again))
+        self._call_later(self._rng.randint(*_REPLY_TIMEOUT_US), lambda: self._on_reply_timeout(messages, resends_count))
 
-    def _look(self, messages: list[Message], again: int) -> None:
-        late = [message for message in messages if isinstance(message, ClientRequest) and message.ref in self._open]
-        if not late or self._gone:
+    def _on_reply_timeout(self, messages: list[Message], resends_count: int) -> None:
+        unanswered = [
+            message for message in messages if isinstance(message, ClientRequest) and message.ref in self._pending
+        ]
+        if not unanswered or self._has_vanished:
             return
-        if again < _AGAIN_MAX_COUNT:
-            self._seen["client repeats"] += 1
-            self._say([*late])
-            self._expect(messages, again + 1)
+        if resends_count < _RESENDS_MAX_COUNT:
+            self._coverage["client repeats"] += 1
+            self._send([*unanswered])
+            self._set_reply_timeout(messages, resends_count + 1)
         else:
-            self._say([AbandonRequest(message.ref) for message in late])
-            for message in late:
-                del self._open[message.ref]
-            self._seen["client gave up"] += 1
+            self._send([AbandonRequest(message.ref) for message in unanswered])
+            for message in unanswered:
+                del self._pending[message.ref]
+            self._coverage["client gave up"] += 1
             if self._rng.random() < 0.3:
-                self._move()
+                self._switch_endpoint()
 
-    def _move(self) -> None:
+    def _switch_endpoint(self) -> None:
         """Reconnect, possibly to another endpoint, because the peer may be gone."""
         if len(self._endpoints) > 1:
             self._endpoint = self._rng.choice(self._endpoints)
-            self._open.clear()
+            self._pending.clear()
             self._ids = IdSource(self._rng.getrandbits(64))
-        self._come()
+        self._connect()
 
-    def _break(self) -> None:
+    def _lose_connection(self) -> None:
         """Drop the connection, and then either reconnect later or vanish."""
-        self._leave()
+        self._disconnect()
         if self._rng.random() < 0.2:
-            self._gone, self._asking = True, False
-            self._seen["client vanished"] += 1
+            self._has_vanished, self._is_active = True, False
+            self._coverage["client vanished"] += 1
         else:
-            self._seen["connection lost"] += 1
-            self._later(self._rng.randint(1_000, 1_500_000), self._come)
+            self._coverage["connection lost"] += 1
+            self._call_later(self._rng.randint(1_000, 1_500_000), self._connect)
 
-    def _senseless(self) -> Message:
-        me = MemberInfo(self.life, "client", "", 1, "0")
+    def _draw_invalid_message(self) -> Message:
+        me = MemberInfo(self.incarnation, "client", "", 1, "0")
         return self._rng.choice(
             (
                 ClientResponse(self._ref, ActionResult(True)),

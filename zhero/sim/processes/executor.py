@@ -12,16 +12,16 @@ from collections.abc import Callable, Mapping
 from random import Random
 
 from ...core.schema.values import Disposition, JobId, Outcome, Run, RunReport, Status, interrupted_report
-from ..story import BrokenPromise
-from ..workload import Kind
+from ..story import InvariantViolation
+from ..workload import SimTask
 
-Later = Callable[[int, Callable[[], None]], None]
+CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
-Watch = Callable[[Run, RunReport | None], None]
+RunCallback = Callable[[Run, RunReport | None], None]
 """A callback that receives a run and None when the run starts, and the run and its report when it ends."""
 
 
-class Executor:
+class SimExecutor:
     """The simulated executor of one node.
 
     Args:
@@ -34,26 +34,26 @@ class Executor:
     def __init__(
         self,
         rng: Random,
-        kinds: Mapping[str, Kind],
-        later: Later,
+        sim_tasks: Mapping[str, SimTask],
+        call_later: CallLater,
         wake: Callable[[], None],
         slots: int,
         window: int,
-        watch: Watch,
+        on_run: RunCallback,
     ) -> None:
         self.slots = slots
         self.window = window
         self._rng = rng
-        self._kinds = kinds
-        self._later = later
+        self._sim_tasks = sim_tasks
+        self._call_later = call_later
         self._wake = wake
-        self.watch = watch
+        self.on_run = on_run
         self._queued: deque[Run] = deque()
         self._running: dict[JobId, Run] = {}
         self._stopping: set[JobId] = set()
         self._started: list[JobId] = []
         self._finished: list[RunReport] = []
-        self.unheard: set[JobId] = set()  # jobs whose end was not yet reported when the node left
+        self.unreported: set[JobId] = set()  # jobs whose end was not yet reported when the node left
         self.never_started: set[tuple[JobId, int]] = set()  # job and attempt of runs interrupted while queued
         self._reported: deque[RunReport] = deque(maxlen=20)
 
@@ -68,12 +68,12 @@ class Executor:
     def submit(self, runs: list[Run]) -> None:
         """Start the runs now, or as soon as slots are free."""
         self._queued.extend(runs)
-        self._fill()
+        self._fill_slots()
 
-    def begin_no_more(self) -> None:
+    def stop_starting(self) -> None:
         """Drop the queued runs, which will run elsewhere because the node has left."""
         self._queued.clear()
-        self.unheard = {report.job for report in self._finished}
+        self.unreported = {report.job for report in self._finished}
 
     def stop(self, job: JobId, *, requeue: bool = False) -> bool:
         """Stop a run, and return false if it cannot be interrupted. Its end is reported in either case."""
@@ -87,26 +87,26 @@ class Executor:
         current = self._running.get(job)
         if current is None:
             return True  # the run has ended, and its report is already queued
-        if not self._kinds[current.header.task].stoppable:
+        if not self._sim_tasks[current.header.task].stoppable:
             return False
         if job not in self._stopping:
             self._stopping.add(job)
             report = interrupted_report(current, has_started=True) if requeue else _cancelled(current)
-            self._later(self._rng.randint(0, 20_000), lambda: self._end(current, report))
+            self._call_later(self._rng.randint(0, 20_000), lambda: self._finish_run(current, report))
         return True
 
     def cannot_interrupt(self, job: JobId) -> bool:
         """Whether the job is running in the manner of a thread."""
         run = self._running.get(job)
-        return run is not None and not self._kinds[run.header.task].stoppable
+        return run is not None and not self._sim_tasks[run.header.task].stoppable
 
     def resize(self, slots: int) -> None:
         """Change the number of slots, as when a job releases its slot to await another job."""
         self.slots = slots
-        self._fill()
+        self._fill_slots()
         self._wake()
 
-    def repeat(self, *reports: RunReport) -> None:
+    def report_again(self, *reports: RunReport) -> None:
         """Queue reports for the engine, typically duplicates of earlier ones."""
         self._finished.extend(reports)
         self._wake()
@@ -125,28 +125,28 @@ class Executor:
         self._reported.extend(finished)
         return finished
 
-    def _fill(self) -> None:
+    def _fill_slots(self) -> None:
         while self._queued and len(self._running) < self.slots:
-            self._begin(self._queued.popleft())
+            self._start_run(self._queued.popleft())
 
-    def _begin(self, run: Run) -> None:
+    def _start_run(self, run: Run) -> None:
         if run.job in self._running:
-            raise BrokenPromise("P2: one executor has two concurrent runs of the job", run.job)
+            raise InvariantViolation("P2: one executor has two concurrent runs of the job", run.job)
         self._running[run.job] = run
         self._started.append(run.job)
-        self.watch(run, None)
-        takes_ms, finished = self._kinds[run.header.task].course(run, self._rng)
-        self._later(takes_ms * 1000 + self._rng.randint(0, 999), lambda: self._end(run, finished))
+        self.on_run(run, None)
+        duration_ms, finished = self._sim_tasks[run.header.task].draw_run(run, self._rng)
+        self._call_later(duration_ms * 1000 + self._rng.randint(0, 999), lambda: self._finish_run(run, finished))
         self._wake()
 
-    def _end(self, run: Run, finished: RunReport) -> None:
+    def _finish_run(self, run: Run, finished: RunReport) -> None:
         if self._running.get(run.job) is not run:
             return  # the run was stopped earlier
         del self._running[run.job]
         self._stopping.discard(run.job)
-        self.watch(run, finished)
+        self.on_run(run, finished)
         self._report(finished)
-        self._fill()
+        self._fill_slots()
 
     def _report(self, finished: RunReport) -> None:
         self._finished.append(finished)

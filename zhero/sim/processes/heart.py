@@ -15,25 +15,25 @@ from typing import Protocol
 from ...core.limits import STUCK_AFTER_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame
-from ..story import BrokenPromise
+from ..story import InvariantViolation
 
-Later = Callable[[int, Callable[[], None]], None]
+CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
 
 _JITTER_US = 20_000
 
 
-class Body(Protocol):
+class SimHeartbeatSource(Protocol):
     """A simulated node, as its heartbeat thread sees it."""
 
     @property
-    def is_over(self) -> bool: ...
+    def has_exited(self) -> bool: ...
 
     @property
-    def is_stopped(self) -> bool: ...
+    def is_paused(self) -> bool: ...
 
     @property
-    def beat_us(self) -> int: ...
+    def heartbeat_interval_us(self) -> int: ...
 
     def snapshot(self) -> tuple[Frame, int]:
         """Return the frame to publish, and the milliseconds since the last loop iteration."""
@@ -42,33 +42,39 @@ class Body(Protocol):
     def publish(self, frame: Frame) -> None: ...
 
 
-class Heart:
+class SimHeartbeat:
     """A simulated thread that publishes heartbeats until its node exits."""
 
-    def __init__(self, body: Body, rng: Random, later: Later, seen: Counter[str]) -> None:
-        self._body = body
+    def __init__(self, source: SimHeartbeatSource, rng: Random, call_later: CallLater, coverage: Counter[str]) -> None:
+        self._source = source
         self._rng = rng
-        self._later = later
-        self._seen = seen
+        self._call_later = call_later
+        self._coverage = coverage
         self._number = 0
 
     def start(self) -> None:
         """Schedule the first heartbeat."""
-        self._later(self._rng.randint(0, _JITTER_US), self._beat)
+        self._call_later(self._rng.randint(0, _JITTER_US), self._send_heartbeat)
 
-    def _beat(self) -> None:
-        body = self._body
-        if body.is_over:
+    def _send_heartbeat(self) -> None:
+        source = self._source
+        if source.has_exited:
             return
-        self._later(body.beat_us + self._rng.randint(0, _JITTER_US), self._beat)
-        if body.is_stopped:
+        self._call_later(source.heartbeat_interval_us + self._rng.randint(0, _JITTER_US), self._send_heartbeat)
+        if source.is_paused:
             return
-        frame, age_ms = body.snapshot()
+        frame, age_ms = source.snapshot()
         if age_ms >= STUCK_AFTER_MS:
-            self._seen["heartbeats stopped"] += 1
+            self._coverage["heartbeats stopped"] += 1
             return
-        beat = frame.messages[0] if len(frame.messages) == 1 else None
-        if frame.to is not None or frame.reliable or not isinstance(beat, Heartbeat) or beat.number or beat.age_ms:
-            raise BrokenPromise(f"invalid heartbeat snapshot: {frame}")
+        heartbeat = frame.messages[0] if len(frame.messages) == 1 else None
+        if (
+            frame.to is not None
+            or frame.reliable
+            or not isinstance(heartbeat, Heartbeat)
+            or heartbeat.number
+            or heartbeat.age_ms
+        ):
+            raise InvariantViolation(f"invalid heartbeat snapshot: {frame}")
         self._number += 1
-        body.publish(replace(frame, messages=[replace(beat, number=self._number, age_ms=age_ms)]))
+        source.publish(replace(frame, messages=[replace(heartbeat, number=self._number, age_ms=age_ms)]))

@@ -37,79 +37,87 @@ from ...core.schema.journal import DiskFault
 from ...core.schema.messages import Frame
 from ...core.schema.requests import AbandonRequest, Answer, Call, ClientRequest, Enqueue, Leave, LeaveResult
 from ...core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult, Run, RunReport, TaskSpec
-from ..model.invariants import Checker, Draining, Fairness, Invariants, Phases, Questions, Replica
-from ..model.ledger import Ledger
-from ..model.schedules import Schedules
-from ..scene import Scene
-from ..story import BrokenPromise, Step
-from ..surroundings.calendar import STEP_MS, following
-from ..surroundings.clock import Clock
-from ..surroundings.disk import Disk, Drive
-from ..surroundings.network import Network
-from ..workload import Kind, Options
-from .alarm import Alarm
-from .executor import Executor
-from .heart import Heart
-from .loop import Loop
-from .notes import Notes
-from .sockets import Sockets
+from ..model.invariants import (
+    EngineChecker,
+    FairnessChecker,
+    PhaseChecker,
+    QueryChecker,
+    ReplicaChecker,
+    ShutdownChecker,
+    StepChecker,
+)
+from ..model.ledger import JobModel
+from ..model.schedules import ScheduleModel
+from ..scene import Scenario
+from ..story import InvariantViolation, TraceStep
+from ..surroundings.calendar import WALL_CLOCK_STEP_MS, next_cron_time
+from ..surroundings.clock import SimClock
+from ..surroundings.disk import SimDisk, SimJournalThread
+from ..surroundings.network import SimNetwork
+from ..workload import SimOptions, SimTask
+from .alarm import SimAlarm
+from .executor import SimExecutor
+from .heart import SimHeartbeat
+from .loop import SimLoop
+from .notes import ObservedState
+from .sockets import SimSockets
 
 STEPS_MAX_COUNT = 400_000
 """The maximum number of steps in a simulation. More steps mean that the nodes never become idle."""
-_GOES_US = 300_000
-_LOOKS_EVERY = 16
+_EXIT_DELAY_MAX_US = 300_000
+_CHECK_EVERY = 16
 _MORE_SHARE = 0.25
-_STOPS = -1
+_DISK_FAILURE_CALL_REF = -1
 """The reference of the `Leave` call that a node makes when its disk has failed."""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
 
 
-class Witness(Protocol):
+class SimObserver(Protocol):
     """An observer of the activity of all nodes."""
 
-    def after(self, node: Node, step: Step) -> None:
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Check one step of a node."""
         ...
 
-    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
+    def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
         """Handle the start of a run if `report` is None, or else its end."""
         ...
 
-    def written(self, node: Node, persists: list[Persist]) -> None:
+    def on_written(self, node: SimNode, persists: list[Persist]) -> None:
         """Handle a completed write to a node's journal."""
         ...
 
-    def ended(self, node: Node) -> None:
+    def on_exit(self, node: SimNode) -> None:
         """Handle the exit of a process."""
         ...
 
 
-class Surroundings(Protocol):
+class SimEnvironment(Protocol):
     """The parts of a simulation that a node needs."""
 
     rng: Random
     disk_rng: Random
-    options: Options
-    scene: Scene
+    options: SimOptions
+    scenario: Scenario
     now_us: int
-    seen: Counter[str]
-    story: list[Step]
-    network: Network
-    witness: Witness
+    coverage: Counter[str]
+    trace: list[TraceStep]
+    network: SimNetwork
+    observer: SimObserver
 
     @property
-    def is_modelled(self) -> bool:
+    def uses_model(self) -> bool:
         """Whether the simulation has one node without a disk, whose every step a model can predict."""
         ...
 
-    def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
 
-    def time_of_day_ms(self, place: str) -> int | None:
+    def wall_clock_ms(self, address: str) -> int | None:
         """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
         ...
 
 
-class Node:
+class SimNode:
     """One simulated process that runs an engine.
 
     Args:
@@ -121,213 +129,232 @@ class Node:
 
     def __init__(
         self,
-        world: Surroundings,
-        place: str,
-        clock: Clock,
-        kinds: Sequence[Kind],
-        seeds: Sequence[str],
+        simulation: SimEnvironment,
+        address: str,
+        clock: SimClock,
+        sim_tasks: Sequence[SimTask],
+        update_seeds: Sequence[str],
         *,
         node_id: NodeId,
         workers: int,
         advertised: bool = False,
-        disk: Disk | None = None,
-        has_elder: bool = False,
+        disk: SimDisk | None = None,
+        has_older_node: bool = False,
     ) -> None:
-        rng, options = world.rng, world.options
-        self.place = place
+        rng, options = simulation.rng, simulation.options
+        self.address = address
         self.clock = clock
-        self.profile = PROFILES[world.scene.profile]
-        self.on_reply: Callable[[int, Answer], None] = _nobody_asked
-        self.is_over = False
+        self.profile = PROFILES[simulation.scenario.profile]
+        self.on_reply: Callable[[int, Answer], None] = _reject_unexpected_reply
+        self.has_exited = False
         self.was_killed = False
-        self.said_count = 0  # frames sent, not counting heartbeats
-        self.ended_us = 0
-        self.began_us = world.now_us
-        self.given_up: set[int] = set()  # references of the calls that their callers no longer wait for
-        self.loop = Loop(world, self._tick)
-        self._world = world
-        endpoint, beats = f"tcp://{place}:7040", f"tcp://{place}:7041"
+        self.sent_count = 0  # frames sent, not counting heartbeats
+        self.exited_at_us = 0
+        self.started_at_us = simulation.now_us
+        self.abandoned_calls: set[int] = set()  # references of the calls that their callers no longer wait for
+        self.loop = SimLoop(simulation, self._tick)
+        self._simulation = simulation
+        endpoint, heartbeat_endpoint = f"tcp://{address}:7040", f"tcp://{address}:7041"
         self.disk = disk
-        self.lost_its_disk = False
-        boot = clock.ms()
+        self.has_lost_disk = False
+        boot = clock.now_ms()
         if disk is not None:
             boot = disk.boot = max(boot, disk.boot + 1)
-        life = Incarnation(node_id, boot, 0)
-        member = MemberInfo(life, place, endpoint, 4711, "0", beats, advertised)
+        incarnation = Incarnation(node_id, boot, 0)
+        member = MemberInfo(incarnation, address, endpoint, 4711, "0", heartbeat_endpoint, advertised)
         own_rng = Random(rng.getrandbits(64))
         has_journal = disk is not None
         self.engine = Engine(
             member,
             options.limits,
-            clock.ms(),
+            clock.now_ms(),
             own_rng,
             profile=self.profile,
-            set_seeds=seeds,
-            has_older_local_node=has_elder,
+            set_seeds=update_seeds,
+            has_older_local_node=has_older_node,
             journal=has_journal,
-            calendar=following,
+            calendar=next_cron_time,
             matches=matches,
             read_param=read_param,
             key_of=unique_key,
             values=VALUES,
         )
-        self._ahead_ms = 0  # wall clock minus engine clock, as last reported to the engine
-        self._drive = self._open(disk)
-        self.joined_us = world.now_us if self.engine.has_joined else -1
-        by_name = {kind.spec.name: kind for kind in kinds}
-        self.executor = Executor(rng, by_name, world.later, self._wake, workers, options.window, self._ran)
-        self.notes = Notes(world.seen)
-        self.ledger = Ledger(self.engine, options.limits, world.seen, self.profile.answer_ms)
-        self.leaving = Draining(self.ledger, world.seen)
-        self.plans = Schedules(self.engine, self.ledger, world.seen)
-        self._invariants = Invariants(self.engine)
-        self._replica = Replica(self.engine, options.limits)
-        self.checkers: list[Checker] = [self.notes, self._invariants, Phases(self.engine), self._replica]
-        self._is_alone = world.is_modelled
-        if self._is_alone:  # only a single node has a model; a cluster is checked by the observer
-            questions = Questions(self.ledger, self.plans)
-            self.checkers += [self.ledger, self.plans, Fairness(self.ledger, self.leaving), self.leaving, questions]
-        self._sockets = Sockets(world.network, self, endpoint, beats)
-        self._heart = Heart(self, rng, world.later, world.seen)
-        self._others_count = 0  # network steps that involve no job
-        self._step: Step | None = None
+        self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
+        self._journal_thread = self._open_journal(disk)
+        self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
+        by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
+        self.executor = SimExecutor(
+            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run
+        )
+        self.observed = ObservedState(simulation.coverage)
+        self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
+        self.shutdown_checker = ShutdownChecker(self.job_model, simulation.coverage)
+        self.schedule_model = ScheduleModel(self.engine, self.job_model, simulation.coverage)
+        self._engine_checker = EngineChecker(self.engine)
+        self._replica_checker = ReplicaChecker(self.engine, options.limits)
+        self.checkers: list[StepChecker] = [
+            self.observed,
+            self._engine_checker,
+            PhaseChecker(self.engine),
+            self._replica_checker,
+        ]
+        self._uses_model = simulation.uses_model
+        if self._uses_model:  # only a single node has a model; a cluster is checked by the observer
+            query_checker = QueryChecker(self.job_model, self.schedule_model)
+            self.checkers += [
+                self.job_model,
+                self.schedule_model,
+                FairnessChecker(self.job_model, self.shutdown_checker),
+                self.shutdown_checker,
+                query_checker,
+            ]
+        self._sockets = SimSockets(simulation.network, self, endpoint, heartbeat_endpoint)
+        self._heartbeat = SimHeartbeat(self, rng, simulation.call_later, simulation.coverage)
+        self._network_steps_count = 0  # network steps that involve no job
+        self._step: TraceStep | None = None
         self._effects_left: int | None = None  # if set, the process crashes after executing this many more effects
-        self._held: list[tuple[Caller, Call | AbandonRequest]] = []
+        self._deferred_calls: list[tuple[Caller, Call | AbandonRequest]] = []
         self._capacity = -1
-        self._ahead = options.window if options.limits.majority else 0
-        self._turn_is_due = False
-        self._alarm = Alarm(world, clock, self.loop.do, self._tick)
+        self._prefetch_count = options.window if options.limits.majority else 0
+        self._report_is_due = False
+        self._alarm = SimAlarm(simulation, clock, self.loop.submit, self._tick)
         for log in self.engine.shards:
             self._tap(log)
-        self.engine.shards.on_new = self._begin
+        self.engine.shards.on_new = self._on_new_shard
 
-    def _begin(self, log: ShardLog) -> None:
+    def _on_new_shard(self, log: ShardLog) -> None:
         """Start tracking a shard for which this node has become primary."""
-        self._replica.begin(log)
+        self._replica_checker.add_shard(log)
         self._tap(log)
 
     def _tap(self, log: ShardLog) -> None:
         last = log.last_index
 
-        def hear(number: int, entry: Entry) -> None:
+        def record_entry(number: int, entry: Entry) -> None:
             nonlocal last
             if self._step is None or number != last + 1:
-                raise BrokenPromise(
+                raise InvariantViolation(
                     f"entry {number} of shard {log.name} unexpectedly follows {last}, in step {self._step}"
                 )
             last = number
             self._step.entries.append((log.name, entry))
-            self._replica.hear(log, entry)
+            self._replica_checker.record_entry(log, entry)
 
-        log.on_append = hear
+        log.on_append = record_entry
 
     @property
-    def life(self) -> Incarnation:
+    def incarnation(self) -> Incarnation:
         """The node's current incarnation."""
         return self.engine.me.incarnation
 
     # --- journal ------------------------------------------------------------------------------------------------------
 
-    def _open(self, disk: Disk | None) -> Drive | None:
+    def _open_journal(self, disk: SimDisk | None) -> SimJournalThread | None:
         if disk is None:
             return None
-        world = self._world
-        return Drive(
-            *(disk, world.disk_rng, world.later, lambda: world.now_us),
-            self._written,
-            lambda fault, why: self.loop.do(lambda: self._disk_fault(fault, why)),
-            lambda: self._take("disk_has_room", None, self.engine.handle_disk_space),
+        simulation = self._simulation
+        return SimJournalThread(
+            *(disk, simulation.disk_rng, simulation.call_later, lambda: simulation.now_us),
+            self._on_written,
+            lambda fault, reason: self.loop.submit(lambda: self._on_disk_fault(fault, reason)),
+            lambda: self._submit_input("disk_has_room", None, self.engine.handle_disk_space),
         )
 
     @property
-    def loses_disk(self) -> bool:
+    def is_disk_failing(self) -> bool:
         """Whether the journal has failed permanently, so that the node is about to shut itself down."""
-        return self._drive is not None and self._drive.is_broken
+        return self._journal_thread is not None and self._journal_thread.is_broken
 
-    def _written(self, persists: list[Persist]) -> None:
+    def _on_written(self, persists: list[Persist]) -> None:
         ticket = persists[-1].ticket
-        self._world.witness.written(self, persists)
-        self._take(
-            "persisted", ticket, lambda now_ms: self.engine.handle_persisted(ticket, now_ms, more=self._turn_is_due)
+        self._simulation.observer.on_written(self, persists)
+        self._submit_input(
+            "persisted", ticket, lambda now_ms: self.engine.handle_persisted(ticket, now_ms, more=self._report_is_due)
         )
 
-    def _disk_fault(self, fault: DiskFault, why: str) -> None:
-        self._world.seen[f"disk {fault.value}"] += 1
-        self._input("persist_failed", fault, lambda now_ms: self.engine.handle_persist_failed(fault, why, now_ms))
+    def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
+        self._simulation.coverage[f"disk {fault.value}"] += 1
+        self._run_step("persist_failed", fault, lambda now_ms: self.engine.handle_persist_failed(fault, reason, now_ms))
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self, specs: list[TaskSpec]) -> None:
         """Start the node with the given task definitions."""
-        self._heart.start()
+        self._heartbeat.start()
         if self.disk is not None:
-            found = self.disk.take_found()
-            self._input("recovered", found, lambda now_ms: self.engine.restore(found, now_ms))
-        self._follow_wall()
+            found = self.disk.recover()
+            self._run_step("recovered", found, lambda now_ms: self.engine.restore(found, now_ms))
+        self._sync_wall_clock()
         self.define(specs)
         self._wake()
 
-    def time_of_day_ms(self) -> int:
+    def wall_clock_ms(self) -> int:
         """Return the node's wall clock, in milliseconds since the epoch."""
-        wall_ms = self._world.time_of_day_ms(self.place)
-        return self.clock.ms() if wall_ms is None else wall_ms
+        wall_ms = self._simulation.wall_clock_ms(self.address)
+        return self.clock.now_ms() if wall_ms is None else wall_ms
 
-    def _follow_wall(self) -> None:
+    def _sync_wall_clock(self) -> None:
         """Report the wall clock offset to the engine if the offset has changed."""
-        wall_ms = self._world.time_of_day_ms(self.place)
-        if wall_ms is not None and abs(wall_ms - self.clock.ms() - self._ahead_ms) >= STEP_MS:
-            self._ahead_ms = ahead_ms = wall_ms - self.clock.ms()
-            self._input("time_of_day", ahead_ms, lambda now_ms: self.engine.set_wall_clock_offset(ahead_ms, now_ms))
+        wall_ms = self._simulation.wall_clock_ms(self.address)
+        if wall_ms is not None and abs(wall_ms - self.clock.now_ms() - self._wall_offset_ms) >= WALL_CLOCK_STEP_MS:
+            self._wall_offset_ms = wall_offset_ms = wall_ms - self.clock.now_ms()
+            self._run_step(
+                "time_of_day", wall_offset_ms, lambda now_ms: self.engine.set_wall_clock_offset(wall_offset_ms, now_ms)
+            )
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's task definitions."""
-        self._take("define", specs, lambda now_ms: self.engine.set_tasks(specs, now_ms))
+        self._submit_input("define", specs, lambda now_ms: self.engine.set_tasks(specs, now_ms))
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call from code in the node's own process."""
         calls: list[tuple[Caller, Call | AbandonRequest]] = [(ref, call)]
-        self._take("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
+        self._submit_input("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
-        if isinstance(call, Leave) or self._world.rng.random() < 0.5:
+        if isinstance(call, Leave) or self._simulation.rng.random() < 0.5:
             return self.engine.call(ref, call, now_ms)
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
 
-    def give_up(self, ref: int) -> None:
+    def abandon_call(self, ref: int) -> None:
         """Notify the engine that a local caller no longer waits for the reply to a call."""
 
-        def act(now_ms: int) -> list[Effect]:
-            self.engine.give_up(ref)
-            self.given_up.add(ref)
+        def action(now_ms: int) -> list[Effect]:
+            self.engine.abandon_call(ref)
+            self.abandoned_calls.add(ref)
             return []
 
-        self._take("give_up", ref, act)
+        self._submit_input("give_up", ref, action)
 
     def receive(self, frame: Frame) -> None:
         """Handle an incoming frame. Sometimes announce more input, so that the engine batches its work."""
-        more = bool(frame.reliable) and not frame.messages and self._world.rng.random() < _MORE_SHARE
-        self._take("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
+        more = bool(frame.reliable) and not frame.messages and self._simulation.rng.random() < _MORE_SHARE
+        self._submit_input("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
-    def hear(self, frame: Frame) -> None:
+    def receive_heartbeat(self, frame: Frame) -> None:
         """Handle an incoming heartbeat. While the loop is stalled, only a limited number are queued."""
-        if self.loop.turns:
-            more = self._world.rng.random() < _MORE_SHARE
-            self._input("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
+        if self.loop.is_running:
+            more = self._simulation.rng.random() < _MORE_SHARE
+            self._run_step("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
         else:
-            self.loop.put_off_beat(
-                lambda: self._input("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms))
+            self.loop.defer_heartbeat(
+                lambda: self._run_step("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms))
             )
 
-    def peer_lost(self, life: Incarnation) -> None:
+    def peer_lost(self, incarnation: Incarnation) -> None:
         """Report to the engine that the connection to a peer appears to be broken."""
-        self._take("peer_lost", life, lambda now_ms: self.engine.handle_connection_lost(life, now_ms))
+        self._submit_input(
+            "peer_lost", incarnation, lambda now_ms: self.engine.handle_connection_lost(incarnation, now_ms)
+        )
 
-    def seeds(self, endpoints: list[str]) -> None:
+    def update_seeds(self, endpoints: list[str]) -> None:
         """Pass newly discovered endpoints to the engine."""
-        self._take("seeds", endpoints, lambda now_ms: self.engine.set_seeds(endpoints, now_ms))
+        self._submit_input("seeds", endpoints, lambda now_ms: self.engine.set_seeds(endpoints, now_ms))
 
-    def _probed(self, life: Incarnation, found: ProbeResult) -> None:
-        self._take("probed", (life, found), lambda now_ms: self.engine.handle_probe_result(life, found, now_ms))
+    def _on_probe_result(self, incarnation: Incarnation, found: ProbeResult) -> None:
+        self._submit_input(
+            "probed", (incarnation, found), lambda now_ms: self.engine.handle_probe_result(incarnation, found, now_ms)
+        )
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -339,37 +366,37 @@ class Node:
     def crash(self, effects_count: int | None = None) -> None:
         """Kill the process now or, if `effects_count` is given, after it has executed that many more effects."""
         if effects_count is None:
-            self.end(killed=True)
+            self.exit(killed=True)
         else:
             self._effects_left = effects_count
 
-    def end(self, *, killed: bool) -> None:
+    def exit(self, *, killed: bool) -> None:
         """End the process, and close its loop, journal and sockets."""
-        if not self.is_over:
-            self.is_over, self.was_killed = True, killed
-            self.ended_us = self._world.now_us
-            self.loop.end()
-            if self._drive is not None and self._drive.end(killed=killed):
-                self._world.seen["torn journal write"] += 1
+        if not self.has_exited:
+            self.has_exited, self.was_killed = True, killed
+            self.exited_at_us = self._simulation.now_us
+            self.loop.close()
+            if self._journal_thread is not None and self._journal_thread.close(killed=killed):
+                self._simulation.coverage["torn journal write"] += 1
             self._sockets.close(killed=killed)
-            self._world.witness.ended(self)
+            self._simulation.observer.on_exit(self)
 
     @property
-    def is_stopped(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether the process is paused, so that even its connections and heartbeats are inactive."""
-        return self.loop.is_stopped
+        return self.loop.is_paused
 
     # --- heartbeats ---------------------------------------------------------------------------------------------------
 
     @property
-    def beat_us(self) -> int:
+    def heartbeat_interval_us(self) -> int:
         """The interval between heartbeats, in true time."""
         return self.engine.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
         """Return the heartbeat frame to publish, and the milliseconds since the last loop iteration."""
         age_us = self.loop.age_us()
-        return self.engine.make_heartbeat(self.clock.ms() - age_us // 1000), age_us // 1000
+        return self.engine.make_heartbeat(self.clock.now_ms() - age_us // 1000), age_us // 1000
 
     def publish(self, frame: Frame) -> None:
         """Send a heartbeat to all subscribers."""
@@ -378,28 +405,30 @@ class Node:
     # --- loop iterations ----------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            rng = self._world.rng
+        if not self._report_is_due:
+            self._report_is_due = True
+            rng = self._simulation.rng
             delay_us = rng.randint(0, 40_000) if rng.random() < 0.05 else rng.randint(0, 1_500)
-            self._world.later(delay_us, lambda: self.loop.do(self._turn))
+            self._simulation.call_later(delay_us, lambda: self.loop.submit(self._report_to_engine))
 
-    def _turn(self) -> None:
+    def _report_to_engine(self) -> None:
         """Run the engine's pending work, then report the executor's starts, ends and capacity to it."""
-        self._turn_is_due = False
+        self._report_is_due = False
         if self.engine.has_more:
-            self._input("settle", None, self.engine.process_pending)
+            self._run_step("settle", None, self.engine.process_pending)
         started = self.executor.take_started()
         if started:
-            self._input("started", started, lambda now_ms: self.engine.handle_started(started, now_ms))
+            self._run_step("started", started, lambda now_ms: self.engine.handle_started(started, now_ms))
         finished = self.executor.take_finished()
         if finished:
-            self._input("finished", finished, lambda now_ms: self.engine.handle_finished(finished, now_ms))
+            self._run_step("finished", finished, lambda now_ms: self.engine.handle_finished(finished, now_ms))
         capacity = self.executor.capacity
         if capacity != self._capacity:
             self._capacity = capacity
-            ahead = min(capacity, self._ahead)
-            self._input("capacity", capacity, lambda now_ms: self.engine.set_capacity(capacity, now_ms, ahead))
+            prefetch_count = min(capacity, self._prefetch_count)
+            self._run_step(
+                "capacity", capacity, lambda now_ms: self.engine.set_capacity(capacity, now_ms, prefetch_count)
+            )
 
     def _tick(self) -> None:
         """Tick the engine, and tick again while its next deadline is already due.
@@ -408,81 +437,83 @@ class Node:
         replicas of other shards, and then the jobs that are due.
         """
         deadline_ms: int | None = None
-        self._follow_wall()
+        self._sync_wall_clock()
         for _ in range(3):
-            self._input("tick", None, self.engine.tick)
+            self._run_step("tick", None, self.engine.tick)
             deadline_ms = self.engine.deadline_ms()
-            if deadline_ms is None or deadline_ms > self.clock.ms() or self.is_over:
+            if deadline_ms is None or deadline_ms > self.clock.now_ms() or self.has_exited:
                 return
-        raise BrokenPromise(f"the deadline is still in the past after a tick: {deadline_ms}")
+        raise InvariantViolation(f"the deadline is still in the past after a tick: {deadline_ms}")
 
     # --- one input ------------------------------------------------------------------------------------------------
 
-    def _take(
+    def _submit_input(
         self,
-        what: str,
-        given: object,
-        act: Callable[[int], list[Effect]],
+        method: str,
+        argument: object,
+        action: Callable[[int], list[Effect]],
         calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
         """Queue an external input, which becomes a step when the event loop runs."""
-        self.loop.do(lambda: self._input(what, given, act, calls))
+        self.loop.submit(lambda: self._run_step(method, argument, action, calls))
 
-    def _input(
+    def _run_step(
         self,
-        what: str,
-        given: object,
-        act: Callable[[int], list[Effect]],
+        method: str,
+        argument: object,
+        action: Callable[[int], list[Effect]],
         calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
         """Run one step: call the engine, run the checkers, and then execute the effects."""
-        world = self._world
-        if self.is_over:
+        simulation = self._simulation
+        if self.has_exited:
             return
-        if len(world.story) >= STEPS_MAX_COUNT:
-            raise BrokenPromise(f"the nodes are still not idle after {STEPS_MAX_COUNT} steps")
-        now_ms = self.clock.ms()
-        calls = calls or (self._calls_of(given) if isinstance(given, Frame) else [])
-        step = Step(world.now_us, self.clock.us(), now_ms, self.place, what, given, calls, [], [])
+        if len(simulation.trace) >= STEPS_MAX_COUNT:
+            raise InvariantViolation(f"the nodes are still not idle after {STEPS_MAX_COUNT} steps")
+        now_ms = self.clock.now_ms()
+        calls = calls or (self._calls_of(argument) if isinstance(argument, Frame) else [])
+        step = TraceStep(
+            simulation.now_us, self.clock.elapsed_us(), now_ms, self.address, method, argument, calls, [], []
+        )
         joined = self.engine.has_joined
-        world.story.append(step)
+        simulation.trace.append(step)
         self._step = step
         try:
-            step.effects = act(now_ms)
-        except BrokenPromise:
+            step.effects = action(now_ms)
+        except InvariantViolation:
             raise
         except Exception as error:
-            raise BrokenPromise(f"the engine raised {type(error).__name__}: {error}") from error
+            raise InvariantViolation(f"the engine raised {type(error).__name__}: {error}") from error
         self._step = None
-        step.more = self.engine.has_more
-        step.joined = self.engine.has_joined
-        step.joins = step.joined and not joined
-        if step.joins:
-            self.joined_us = world.now_us
-        self.loop.turned_us = world.now_us
-        if not joined and self._is_alone:
-            self._hold(step)
-        if not self._is_alone:
-            step.done_count = self._effects_left
-        step.sum_up()
-        self._judge(step)
+        step.has_more = self.engine.has_more
+        step.has_joined = self.engine.has_joined
+        step.joins_now = step.has_joined and not joined
+        if step.joins_now:
+            self.joined_at_us = simulation.now_us
+        self.loop.last_run_at_us = simulation.now_us
+        if not joined and self._uses_model:
+            self._defer_enqueues(step)
+        if not self._uses_model:
+            step.executed_count = self._effects_left
+        step.classify()
+        self._run_checkers(step)
         for effect in step.effects:
             if self._effects_left is not None:
                 self._effects_left -= 1
                 if self._effects_left < 0:
-                    world.seen["crash between two effects"] += 1
-                    self.end(killed=True)
-            if self.is_over:
+                    simulation.coverage["crash between two effects"] += 1
+                    self.exit(killed=True)
+            if self.has_exited:
                 return
-            self._carry_out(effect)
-        if step.more:
+            self._execute_effect(effect)
+        if step.has_more:
             self._wake()
         else:
             self._alarm.set(self.engine.deadline_ms())
 
     def _calls_of(self, frame: Frame) -> list[tuple[Caller, Call | AbandonRequest]]:
         """Return the client calls in a frame that is addressed to this node."""
-        if frame.to not in (None, self.life):
+        if frame.to not in (None, self.incarnation):
             return []
         calls: list[tuple[Caller, Call | AbandonRequest]] = []
         for message in frame.messages:
@@ -492,68 +523,71 @@ class Node:
                 calls.append(((frame.sender, message.ref), message))
         return calls
 
-    def _hold(self, step: Step) -> None:
+    def _defer_enqueues(self, step: TraceStep) -> None:
         """Move enqueue calls made before the node joined to the step in which it joins or starts to leave."""
         leaves = any(isinstance(call, Leave) for _, call in step.calls)
-        if not step.joins and not leaves:
-            self._held += [(asker, call) for asker, call in step.calls if isinstance(call, Enqueue)]
-            step.calls = [(asker, call) for asker, call in step.calls if not isinstance(call, Enqueue)]
-            self._world.seen["enqueue before joining"] += not step.joined and len(self._held) > 0
+        if not step.joins_now and not leaves:
+            self._deferred_calls += [(caller, call) for caller, call in step.calls if isinstance(call, Enqueue)]
+            step.calls = [(caller, call) for caller, call in step.calls if not isinstance(call, Enqueue)]
+            self._simulation.coverage["enqueue before joining"] += not step.has_joined and len(self._deferred_calls) > 0
             return
-        step.calls = [*self._held, *step.calls] if step.joins else [*step.calls, *self._held]
-        self._held = []
+        step.calls = [*self._deferred_calls, *step.calls] if step.joins_now else [*step.calls, *self._deferred_calls]
+        self._deferred_calls = []
 
-    def _judge(self, step: Step) -> None:
+    def _run_checkers(self, step: TraceStep) -> None:
         """Run the checkers on a step. Most network steps that involve no job skip the per-node checkers."""
-        if step.what not in _NETWORK_INPUTS or step.is_about_jobs:
+        if step.method not in _NETWORK_INPUTS or step.is_about_jobs:
             for checker in self.checkers:
-                checker.after(step)
+                checker.after_step(step)
         else:
-            self._others_count += 1
-            if self._others_count % _LOOKS_EVERY == 0:
-                self._invariants.after(step)
-        self._world.witness.after(self, step)
+            self._network_steps_count += 1
+            if self._network_steps_count % _CHECK_EVERY == 0:
+                self._engine_checker.after_step(step)
+        self._simulation.observer.after_step(self, step)
 
-    def _ran(self, run: Run, report: RunReport | None) -> None:
-        if not self.is_over:
-            self._world.witness.ran(self, run, report)
+    def _on_run(self, run: Run, report: RunReport | None) -> None:
+        if not self.has_exited:
+            self._simulation.observer.on_run(self, run, report)
 
-    def _carry_out(self, effect: Effect) -> None:
-        world, sockets = self._world, self._sockets
+    def _execute_effect(self, effect: Effect) -> None:
+        simulation, sockets = self._simulation, self._sockets
         if isinstance(effect, Start):
             self.executor.submit(effect.runs)
         elif isinstance(effect, Reply):
             self.on_reply(effect.ref, effect.answer)
             if isinstance(effect.answer, LeaveResult):
-                self.executor.begin_no_more()
-                world.later(world.rng.randint(0, _GOES_US), lambda: self.end(killed=False))
+                self.executor.stop_starting()
+                simulation.call_later(simulation.rng.randint(0, _EXIT_DELAY_MAX_US), lambda: self.exit(killed=False))
         elif isinstance(effect, Send):
-            self.said_count += 1
+            self.sent_count += 1
             sockets.send(effect.to, effect.frame)
         elif isinstance(effect, SendToEndpoint):
-            self.said_count += 1
-            sockets.knock(effect.endpoint, effect.frame)
+            self.sent_count += 1
+            sockets.send_join_request(effect.endpoint, effect.frame)
         elif isinstance(effect, Connect):
             sockets.connect(effect.member)
         elif isinstance(effect, Disconnect):
             sockets.disconnect(effect.incarnation)
         elif isinstance(effect, Probe):
-            life = effect.member.incarnation
-            sockets.probe(effect.member, lambda found: self._probed(life, found))
+            incarnation = effect.member.incarnation
+            sockets.probe(effect.member, lambda found: self._on_probe_result(incarnation, found))
         elif isinstance(effect, Emit):
             if isinstance(effect.event, IdentityTaken):
-                world.later(world.rng.randint(0, _GOES_US), lambda: self.end(killed=False))
+                simulation.call_later(simulation.rng.randint(0, _EXIT_DELAY_MAX_US), lambda: self.exit(killed=False))
             elif isinstance(effect.event, DiskFailed):
-                self.lost_its_disk = True
-                world.later(world.disk_rng.randint(0, _GOES_US), lambda: self.call(_STOPS, Leave(0)))
+                self.has_lost_disk = True
+                simulation.call_later(
+                    simulation.disk_rng.randint(0, _EXIT_DELAY_MAX_US),
+                    lambda: self.call(_DISK_FAILURE_CALL_REF, Leave(0)),
+                )
         elif isinstance(effect, Persist):
-            if self._drive is None:
-                raise BrokenPromise("the engine requested a journal write, but the node has no journal")
-            self._drive.append(effect)
+            if self._journal_thread is None:
+                raise InvariantViolation("the engine requested a journal write, but the node has no journal")
+            self._journal_thread.append(effect)
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
-            self._input("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))
+            self._run_step("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))
 
 
-def _nobody_asked(ref: int, answer: Answer) -> None:
-    raise BrokenPromise(f"received a reply to call {ref}, but the node has no local caller")
+def _reject_unexpected_reply(ref: int, answer: Answer) -> None:
+    raise InvariantViolation(f"received a reply to call {ref}, but the node has no local caller")

@@ -12,10 +12,10 @@ from ...core.schema.effects import Emit
 from ...core.schema.facts import JournalLate, MembershipConfirmed, ProcessPaused
 from ...core.schema.requests import Leave, LeaveResult
 from ...core.schema.values import TaskSpec
-from ..story import Step
+from ..story import TraceStep
 
 
-class Notes:
+class ObservedState:
     """The observed state of one process. Timestamps are in true microseconds.
 
     Attributes:
@@ -31,42 +31,44 @@ class Notes:
         journal_late_since_us: The time since which the journal lacks accepted jobs, or 0 if it is up to date.
     """
 
-    def __init__(self, seen: Counter[str]) -> None:
+    def __init__(self, coverage: Counter[str]) -> None:
         self.specs: dict[str, TaskSpec] = {}
-        self.changed_us = 0
+        self.changed_at_us = 0
         self.capacity = 0
-        self.leaving = False
-        self.left = False
-        self.left_us = 0
-        self.abandoned = 0
-        self.hurried = False
-        self.doubtful = False
-        self.late_us = 0
-        self._leaves_by_us = 0
-        self._seen = seen
+        self.is_leaving = False
+        self.has_left = False
+        self.left_at_us = 0
+        self.abandoned_count = 0
+        self.missed_deadline = False
+        self.is_unconfirmed = False
+        self.journal_late_since_us = 0
+        self._leave_deadline_us = 0
+        self._coverage = coverage
 
-    def after(self, step: Step) -> None:
+    def after_step(self, step: TraceStep) -> None:
         """Update the state from one step."""
-        if step.what == "define":
-            self.specs = {spec.name: spec for spec in step.given}
-            self.changed_us = step.at_us
-        elif step.what == "capacity":
-            if bool(step.given) is not bool(self.capacity):
-                self.changed_us = step.at_us
-            self.capacity = step.given
+        if step.method == "define":
+            self.specs = {spec.name: spec for spec in step.argument}
+            self.changed_at_us = step.at_us
+        elif step.method == "capacity":
+            if bool(step.argument) is not bool(self.capacity):
+                self.changed_at_us = step.at_us
+            self.capacity = step.argument
         for _, call in step.calls:
             if isinstance(call, Leave):
                 # Use a slightly earlier deadline, because the node measures the time on its own clock.
-                self.leaving, self._leaves_by_us = True, step.at_us + 980 * call.within_ms - 1000
+                self.is_leaving, self._leave_deadline_us = True, step.at_us + 980 * call.within_ms - 1000
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
-                self.doubtful = isinstance(effect.event, ProcessPaused)
+                self.is_unconfirmed = isinstance(effect.event, ProcessPaused)
             elif isinstance(effect, Emit) and isinstance(effect.event, JournalLate):
-                self._seen["journal caught up" if effect.event.is_over else "journal late"] += 1
-                self.late_us = 0 if effect.event.is_over else step.at_us
-        if self.leaving and not self.left:
-            answers = [answer for told in step.answers().values() for answer in told if isinstance(answer, LeaveResult)]
+                self._coverage["journal caught up" if effect.event.is_over else "journal late"] += 1
+                self.journal_late_since_us = 0 if effect.event.is_over else step.at_us
+        if self.is_leaving and not self.has_left:
+            answers = [
+                answer for replies in step.answers().values() for answer in replies if isinstance(answer, LeaveResult)
+            ]
             if answers:
-                self.left, self.left_us, self.abandoned = True, step.at_us, answers[0].lost
-                self.hurried = step.at_us >= self._leaves_by_us
-                self._seen["left"] += 1
+                self.has_left, self.left_at_us, self.abandoned_count = True, step.at_us, answers[0].lost
+                self.missed_deadline = step.at_us >= self._leave_deadline_us
+                self._coverage["left"] += 1

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ...core.schema.values import NodeId, TaskSpec
-from ..surroundings.clock import Clock
-from ..surroundings.disk import Disk
-from .callers import LocalCaller
-from .node import Node
+from ..surroundings.clock import SimClock
+from ..surroundings.disk import SimDisk
+from .callers import SimLocalCaller
+from .node import SimNode
 
 
 @dataclass(slots=True)
-class Place:
+class SimAddress:
     """One network address, and the processes that run at it one after another.
 
     Attributes:
@@ -32,16 +32,16 @@ class Place:
 
     name: str
     host: int
-    clock: Clock
+    clock: SimClock
     specs: list[TaskSpec]
     workers: int
     advertised: bool = False
     seeds: list[str] = field(default_factory=list[str])
-    node: Node | None = None
-    local: LocalCaller | None = None
-    past: list[Node] = field(default_factory=list[Node])
+    node: SimNode | None = None
+    local_caller: SimLocalCaller | None = None
+    past_nodes: list[SimNode] = field(default_factory=list[SimNode])
     node_id: NodeId | None = None
-    disk: Disk | None = None
+    disk: SimDisk | None = None
     stays_away: bool = False
 
     @property
@@ -50,6 +50,6 @@ class Place:
         return f"tcp://{self.name}:7040"
 
     @property
-    def living(self) -> Node | None:
+    def live_node(self) -> SimNode | None:
         """The process that is running at this address, or None."""
-        return self.node if self.node is not None and not self.node.is_over else None
+        return self.node if self.node is not None and not self.node.has_exited else None

@@ -11,62 +11,67 @@ from typing import Protocol
 
 from ...core.schema.messages import Frame
 from ...core.schema.values import Incarnation, MemberInfo, ProbeResult
-from ..surroundings.network import Channel, Network, Process, Subscription
+from ..surroundings.network import SimChannel, SimNetwork, SimProcess, SimSubscription
 
-_KNOCK_US = (3_000_000, 8_000_000)
+_JOIN_CHANNEL_US = (3_000_000, 8_000_000)
 
 
-class Owner(Process, Protocol):
+class SimSocketOwner(SimProcess, Protocol):
     """A simulated node, as its sockets see it."""
 
-    def hear(self, frame: Frame) -> None:
+    def receive_heartbeat(self, frame: Frame) -> None:
         """Handle an incoming heartbeat."""
         ...
 
-    def peer_lost(self, life: Incarnation) -> None:
+    def peer_lost(self, incarnation: Incarnation) -> None:
         """Handle a connection to a peer that appears to be broken."""
         ...
 
 
-class Sockets:
+class SimSockets:
     """The open channels and subscriptions of one simulated node."""
 
-    def __init__(self, network: Network, owner: Owner, endpoint: str, beats: str) -> None:
+    def __init__(self, network: SimNetwork, owner: SimSocketOwner, endpoint: str, heartbeat_endpoint: str) -> None:
         self._network = network
         self._owner = owner
-        self._channels: dict[Incarnation, Channel] = {}
+        self._channels: dict[Incarnation, SimChannel] = {}
         self._members: dict[Incarnation, MemberInfo] = {}
-        self._subscriptions: dict[str, Subscription] = {}
-        self._knocks: dict[str, Channel] = {}
+        self._subscriptions: dict[str, SimSubscription] = {}
+        self._join_channels: dict[str, SimChannel] = {}
         self._closed = False
         network.listen(endpoint, owner)
-        network.listen(beats, owner)
+        network.listen(heartbeat_endpoint, owner)
 
     def connect(self, member: MemberInfo) -> None:
         """Open a channel to a member and subscribe to its heartbeats. Reconnect if its endpoints have changed."""
-        life = member.incarnation
-        known = self._members.get(life)
+        incarnation = member.incarnation
+        known = self._members.get(incarnation)
         if known is not None and (known.endpoint, known.heartbeat_endpoint) == (
             member.endpoint,
             member.heartbeat_endpoint,
         ):
             return
         if known is not None:
-            self.disconnect(life)
-        self._members[life] = member
-        self._channels[life] = self._network.open(self._owner, member.endpoint, self._lost(life))
+            self.disconnect(incarnation)
+        self._members[incarnation] = member
+        self._channels[incarnation] = self._network.open(
+            self._owner, member.endpoint, self._make_disconnect_callback(incarnation)
+        )
         if member.heartbeat_endpoint and member.heartbeat_endpoint not in self._subscriptions:
-            beats = member.heartbeat_endpoint
-            self._subscriptions[beats] = self._network.subscribe(
-                self._owner, beats, lambda: self._lost_beats(beats), self._owner.hear
+            heartbeat_endpoint = member.heartbeat_endpoint
+            self._subscriptions[heartbeat_endpoint] = self._network.subscribe(
+                self._owner,
+                heartbeat_endpoint,
+                lambda: self._on_subscription_lost(heartbeat_endpoint),
+                self._owner.receive_heartbeat,
             )
 
-    def disconnect(self, life: Incarnation) -> None:
+    def disconnect(self, incarnation: Incarnation) -> None:
         """Close the channel to an incarnation, and the subscription if no other incarnation shares it."""
-        member = self._members.pop(life, None)
+        member = self._members.pop(incarnation, None)
         if member is None:
             return
-        self._channels.pop(life).linger()
+        self._channels.pop(incarnation).linger()
         if all(other.heartbeat_endpoint != member.heartbeat_endpoint for other in self._members.values()):
             subscription = self._subscriptions.pop(member.heartbeat_endpoint, None)
             if subscription is not None:
@@ -78,20 +83,20 @@ class Sockets:
         if channel is not None:
             channel.send(frame)
         else:
-            self._network.answer(self._owner, to, frame)
+            self._network.reply_to_client(self._owner, to, frame)
 
-    def knock(self, endpoint: str, frame: Frame) -> None:
+    def send_join_request(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to an endpoint over a temporary channel."""
-        channel = self._knocks.get(endpoint)
+        channel = self._join_channels.get(endpoint)
         if channel is None:
-            channel = self._knocks[endpoint] = self._network.open(self._owner, endpoint, _nobody_cares)
-            ways = self._network.ways
-            ways.later(ways.rng.randint(*_KNOCK_US), lambda: self._knocked(endpoint))
+            channel = self._join_channels[endpoint] = self._network.open(self._owner, endpoint, _ignore_disconnect)
+            routes = self._network.routes
+            routes.call_later(routes.rng.randint(*_JOIN_CHANNEL_US), lambda: self._close_join_channel(endpoint))
         channel.send(frame)
 
-    def probe(self, member: MemberInfo, tell: Callable[[ProbeResult], None]) -> None:
+    def probe(self, member: MemberInfo, on_result: Callable[[ProbeResult], None]) -> None:
         """Try a plain TCP connect to a member's endpoint."""
-        self._network.probe(self._owner, member.endpoint, tell)
+        self._network.probe(self._owner, member.endpoint, on_result)
 
     def publish(self, frame: Frame) -> None:
         """Send a heartbeat to all subscribers."""
@@ -101,21 +106,21 @@ class Sockets:
     def close(self, *, killed: bool) -> None:
         """Close all sockets because the process has exited."""
         self._closed = True
-        self._network.end(self._owner, killed=killed)
+        self._network.remove_process(self._owner, killed=killed)
 
-    def _knocked(self, endpoint: str) -> None:
-        channel = self._knocks.pop(endpoint, None)
+    def _close_join_channel(self, endpoint: str) -> None:
+        channel = self._join_channels.pop(endpoint, None)
         if channel is not None and not self._closed:
             channel.linger()
 
-    def _lost(self, life: Incarnation) -> Callable[[], None]:
-        return lambda: self._owner.peer_lost(life)
+    def _make_disconnect_callback(self, incarnation: Incarnation) -> Callable[[], None]:
+        return lambda: self._owner.peer_lost(incarnation)
 
-    def _lost_beats(self, endpoint: str) -> None:
-        for life, member in list(self._members.items()):
+    def _on_subscription_lost(self, endpoint: str) -> None:
+        for incarnation, member in list(self._members.items()):
             if member.heartbeat_endpoint == endpoint:
-                self._owner.peer_lost(life)
+                self._owner.peer_lost(incarnation)
 
 
-def _nobody_cares() -> None:
+def _ignore_disconnect() -> None:
     pass

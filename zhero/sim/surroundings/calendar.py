@@ -13,7 +13,7 @@ from ...core.schema.values import TaskSpec
 
 SKEW_MAX_MS = 30
 """The maximum error of a wall clock."""
-STEP_MS = 3
+WALL_CLOCK_STEP_MS = 3
 """The smallest change of the wall clock offset that is reported to an engine."""
 
 
@@ -22,12 +22,12 @@ def period_ms(spec: TaskSpec) -> int:
     return int(spec.cron.split()[0]) if spec.cron else spec.frequency_ms
 
 
-def following(cron: str, instant: int) -> int:
+def next_cron_time(cron: str, after_ms: int) -> int:
     """Return the first time after `after_ms` at which a simulated cron expression fires."""
-    number = instant // int(cron.split()[0]) + 1
+    number = after_ms // int(cron.split()[0]) + 1
     return (number + (number % 7 == 0)) * int(cron.split()[0])
 
 
-def skew_ms(place: str) -> int:
+def skew_ms(address: str) -> int:
     """Return the error of the wall clock at an address. The error does not depend on the seed."""
-    return sum(place.encode()) % (2 * SKEW_MAX_MS + 1) - SKEW_MAX_MS
+    return sum(address.encode()) % (2 * SKEW_MAX_MS + 1) - SKEW_MAX_MS

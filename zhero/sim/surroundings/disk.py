@@ -38,40 +38,40 @@ from ...core.schema.journal import (
 )
 from ...core.schema.values import JobId, NodeId
 
-Level = Literal["process", "power"]
-_pack_portion, _ = packer(JournalChunk, "portion")
+DurabilityLevel = Literal["process", "power"]
+_pack_chunk, _ = packer(JournalChunk, "portion")
 
 RESERVE_COUNT = 200
 """The number of transactions that fit in the space reserved for when the disk is full."""
-_AGAIN_US = 250_000
+_RETRY_US = 250_000
 """The interval between attempts to write to a full disk."""
 _WRITE_US = (100, 3_000)
 _SYNC_US = (500, 12_000)
 _SLOW_US = (50_000, 1_500_000)
-_PACES = (1, 1, 1, 8)
+_SLOWDOWNS = (1, 1, 1, 8)
 """The equally likely factors by which a disk's writes are slowed down."""
 _SYNCED_EVERY = 40
 """About one in this many transactions is synced without being asked, as when SQLite checkpoints its write-ahead log."""
 
 
 @dataclass(slots=True)
-class _Kept:
+class _SyncedSegment:
     """The synced state of one journal segment. `chunks` is keyed by chunk number, in ascending order."""
 
     head: StoredSegment
-    portions: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
+    chunks: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
     dead: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)
-class _Written:
+class _Transaction:
     """One written transaction, with the true time of the write."""
 
     at_us: int
     steps: bytes
 
 
-class Disk:
+class SimDisk:
     """The contents and the health of one node's disk.
 
     Attributes:
@@ -84,36 +84,36 @@ class Disk:
         reserve: The number of transactions that still fit when the disk is full.
     """
 
-    def __init__(self, node: NodeId, level: Level = "process") -> None:
+    def __init__(self, node: NodeId, level: DurabilityLevel = "process") -> None:
         self.node = node
-        self.level: Level = level
+        self.level: DurabilityLevel = level
         self.boot = 0
         self.is_damaged = self.is_full = self.is_slow = self.fails = False
         self.reserve = RESERVE_COUNT
-        self.pace = _PACES[node[0] % len(_PACES)]
-        self._shelves: dict[int, _Kept] = {}
-        self._noted = ClusterMetadata([], None)
-        self._unsynced: list[_Written] = []
+        self.slowdown = _SLOWDOWNS[node[0] % len(_SLOWDOWNS)]
+        self._segments: dict[int, _SyncedSegment] = {}
+        self._metadata = ClusterMetadata([], None)
+        self._unsynced: list[_Transaction] = []
         self._salvaged: list[StoredSegment] = []
-        self._placement: set[int] = set()  # segments of the shards for which this node is primary
+        self._primary_segments: set[int] = set()  # segments of the shards for which this node is primary
 
     def write(self, persists: Sequence[Persist], at_us: int = 0) -> None:
         """Write the operations as one transaction, which from now on survives the end of the process."""
         steps = [step for persist in persists for step in persist.ops]
         for step in steps:
             if isinstance(step, CreateSegment) and not step.is_replica:
-                self._placement.add(step.segment)
+                self._primary_segments.add(step.segment)
         # Pickle the operations, so that the engine's later changes to its objects do not reach the disk.
-        self._unsynced.append(_Written(at_us, pickle.dumps(steps)))
+        self._unsynced.append(_Transaction(at_us, pickle.dumps(steps)))
 
     def sync(self) -> None:
         """Sync all written transactions, so that they survive a power loss."""
         for written in self._unsynced:
             for step in pickle.loads(written.steps):
-                self._take(step)
+                self._apply(step)
         self._unsynced.clear()
 
-    def lose(self, count: int) -> int | None:
+    def lose_unsynced(self, count: int) -> int | None:
         """Simulate a power loss by keeping only the first `count` unsynced transactions.
 
         Returns:
@@ -127,43 +127,43 @@ class Disk:
     def unsynced_count(self) -> int:
         return len(self._unsynced)
 
-    def is_home(self, shelf: int) -> bool:
+    def is_primary(self, segment: int) -> bool:
         """Return whether the segment holds a shard for which this node is primary."""
-        return shelf in self._placement
+        return segment in self._primary_segments
 
-    def found(self) -> JournalContents:
+    def read(self) -> JournalContents:
         """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
-        whole = [_found(kept) for kept in self._shelves.values() if kept.head.last_index >= 0]
-        return JournalContents(whole, self._noted)
+        segments = [_read_segment(segment) for segment in self._segments.values() if segment.head.last_index >= 0]
+        return JournalContents(segments, self._metadata)
 
-    def spoil(self, rng: Random, node: NodeId) -> None:
+    def corrupt(self, rng: Random, node: NodeId) -> None:
         """Make a random part of the journal unreadable, and set `node` as the id of the next process."""
         share = rng.choice((0.02, 0.3, 0.9))
         self.sync()
-        for kept in self._shelves.values():  # losing a chunk also loses its updates to earlier chunks
-            kept.portions = {number: it for number, it in kept.portions.items() if rng.random() >= share}
-        found = self.found()
+        for synced in self._segments.values():  # losing a chunk also loses its updates to earlier chunks
+            synced.chunks = {number: chunk for number, chunk in synced.chunks.items() if rng.random() >= share}
+        recovered = self.read()
         salvaged: list[StoredSegment] = []
-        for shelf in found.segments:
-            _drop_some(shelf, rng, share)
-            shelf.is_replica, shelf.is_damaged, shelf.last_index = True, True, 0
-            if shelf.contents.jobs or shelf.contents.schedules or shelf.entries:
-                salvaged.append(shelf)
+        for segment in recovered.segments:
+            _corrupt_segment(segment, rng, share)
+            segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
+            if segment.contents.jobs or segment.contents.schedules or segment.entries:
+                salvaged.append(segment)
         self.node, self.is_damaged = node, True
-        self._shelves, self._placement, self._salvaged = {}, set(), salvaged
+        self._segments, self._primary_segments, self._salvaged = {}, set(), salvaged
 
-    def take_found(self) -> JournalContents:
+    def recover(self) -> JournalContents:
         """Return the journal contents for a starting process. Data salvaged from a damaged journal is returned once."""
-        found = self.found()
+        recovered = self.read()
         if self.is_damaged:
             self.is_damaged = False
-            found.segments, self._salvaged = self._salvaged, []
-        return found
+            recovered.segments, self._salvaged = self._salvaged, []
+        return recovered
 
-    def _take(self, step: JournalOp) -> None:
+    def _apply(self, step: JournalOp) -> None:
         if isinstance(step, ClusterMetadata):
-            self._noted = step
+            self._metadata = step
         elif isinstance(step, CreateSegment):
             number = -1 if step.is_replica else 0
             head = StoredSegment(
@@ -171,25 +171,27 @@ class Disk:
             )
             if step.shard_id.name == "delayed":
                 head.epoch = step.shard_id.term
-            self._shelves[step.segment] = _Kept(head)
+            self._segments[step.segment] = _SyncedSegment(head)
         elif isinstance(step, DeleteSegment):
-            del self._shelves[step.segment]
+            del self._segments[step.segment]
         elif isinstance(step, RenameSegment):
-            self._shelves[step.segment].head.shard_id = step.shard_id
+            self._segments[step.segment].head.shard_id = step.shard_id
         elif isinstance(step, AppendToSegment):
-            self._shelves[step.segment].head.entries.extend(step.entries)
+            self._segments[step.segment].head.entries.extend(step.entries)
         else:
-            self._fold(self._shelves[step.segment], step)
+            self._compact(self._segments[step.segment], step)
 
-    def _fold(self, kept: _Kept, step: CompactSegment) -> None:
-        head = kept.head
+    def _compact(self, segment: _SyncedSegment, step: CompactSegment) -> None:
+        head = segment.head
         head.primary, head.epoch, head.last_index = step.primary, step.epoch, step.last_index
         head.backup_counts, head.imported, head.entries = step.backup_counts, step.imported, []
         chunk = head.contents
         chunk.headers[step.first_header :] = step.headers
-        kept.portions.update(enumerate(step.chunks, step.first_chunk))
-        kept.portions = {number: it for number, it in kept.portions.items() if number >= step.first_needed_chunk}
-        kept.dead = step.dead
+        segment.chunks.update(enumerate(step.chunks, step.first_chunk))
+        segment.chunks = {
+            number: chunk for number, chunk in segment.chunks.items() if number >= step.first_needed_chunk
+        }
+        segment.dead = step.dead
         head.next_chunk = step.first_chunk + len(step.chunks)
         chunk.copy_schedules_from(step.schedules)
         if step.results is not None:
@@ -198,36 +200,36 @@ class Disk:
             chunk.tombstones.extend(step.results.tombstones)
 
 
-def _found(kept: _Kept) -> StoredSegment:
-    told = kept.head
-    chunk = merge_chunks(reversed(kept.portions.values()), kept.dead)
-    chunk.headers = list(told.contents.headers)
-    chunk.copy_schedules_from(told.contents)
+def _read_segment(segment: _SyncedSegment) -> StoredSegment:
+    head = segment.head
+    chunk = merge_chunks(reversed(segment.chunks.values()), segment.dead)
+    chunk.headers = list(head.contents.headers)
+    chunk.copy_schedules_from(head.contents)
     chunk.results, chunk.keyed_ids, chunk.tombstones = (
-        list(told.contents.results),
-        list(told.contents.keyed_ids),
-        list(told.contents.tombstones),
+        list(head.contents.results),
+        list(head.contents.keyed_ids),
+        list(head.contents.tombstones),
     )
     return StoredSegment(
-        told.segment,
-        told.shard_id,
-        told.is_replica,
-        told.behind_ms,
-        told.primary,
-        told.epoch,
-        told.last_index,
-        told.backup_counts,
-        told.imported,
-        next_chunk=told.next_chunk,
-        chunks_bytes=sum(len(_pack_portion(it)) for it in kept.portions.values()),
+        head.segment,
+        head.shard_id,
+        head.is_replica,
+        head.behind_ms,
+        head.primary,
+        head.epoch,
+        head.last_index,
+        head.backup_counts,
+        head.imported,
+        next_chunk=head.next_chunk,
+        chunks_bytes=sum(len(_pack_chunk(chunk)) for chunk in segment.chunks.values()),
         contents=chunk,
-        entries=list(told.entries),
+        entries=list(head.entries),
     )
 
 
-def _drop_some(shelf: StoredSegment, rng: Random, share: float) -> None:
+def _corrupt_segment(segment: StoredSegment, rng: Random, share: float) -> None:
     """Drop a fraction of a segment's rows and entries, and then the rows that depend on them."""
-    chunk = shelf.contents
+    chunk = segment.contents
 
     for rows in (
         chunk.ready,
@@ -238,16 +240,16 @@ def _drop_some(shelf: StoredSegment, rng: Random, share: float) -> None:
         chunk.results,
         chunk.tombstones,
     ):
-        _thin_out(rows, rng, share)
-    _thin_out(shelf.entries, rng, share)
-    shelf.contents = consistent_subset(chunk)
+        _drop_random_rows(rows, rng, share)
+    _drop_random_rows(segment.entries, rng, share)
+    segment.contents = consistent_subset(chunk)
 
 
-def _thin_out(rows: list[Any], rng: Random, share: float) -> None:
+def _drop_random_rows(rows: list[Any], rng: Random, share: float) -> None:
     rows[:] = [row for row in rows if rng.random() >= share]
 
 
-class Drive:
+class SimJournalThread:
     """The simulated thread that writes one process's journal to its disk.
 
     Args:
@@ -258,32 +260,32 @@ class Drive:
 
     def __init__(
         self,
-        disk: Disk,
+        disk: SimDisk,
         rng: Random,
-        later: Callable[[int, Callable[[], None]], None],
+        call_later: Callable[[int, Callable[[], None]], None],
         now_us: Callable[[], int],
-        written: Callable[[list[Persist]], None],
-        failed: Callable[[DiskFault, str], None],
-        has_room: Callable[[], None],
+        on_written: Callable[[list[Persist]], None],
+        on_failed: Callable[[DiskFault, str], None],
+        on_space_available: Callable[[], None],
     ) -> None:
         self._disk = disk
         self._rng = rng
-        self._later = later
+        self._call_later = call_later
         self._now_us = now_us
-        self._written = written
-        self._failed = failed
-        self._has_room = has_room
+        self._on_written = on_written
+        self._on_failed = on_failed
+        self._on_space_available = on_space_available
         self._queue: list[Persist] = []
         self._batch: list[Persist] = []  # the batch that is being written
-        self._busy = self._over = self._full = False
+        self._busy = self._has_exited = self._full = False
         self.is_broken = False  # true after a permanent failure
 
     def append(self, persist: Persist) -> None:
         """Queue a write."""
         self._queue.append(persist)
-        self._go_on()
+        self._start_next_batch()
 
-    def end(self, *, killed: bool) -> bool:
+    def close(self, *, killed: bool) -> bool:
         """Stop the thread because its process exits.
 
         After a kill, the current batch is either written completely or lost. After a normal exit, the whole queue is
@@ -292,9 +294,9 @@ class Drive:
         Returns:
             Whether the last write was torn.
         """
-        if self._over:
+        if self._has_exited:
             return False
-        self._over = True
+        self._has_exited = True
         disk, batch = self._disk, self._batch
         if self.is_broken:
             return False
@@ -307,32 +309,32 @@ class Drive:
             disk.sync()
         return torn
 
-    def _go_on(self) -> None:
-        if self._busy or self._over or not self._queue:
+    def _start_next_batch(self) -> None:
+        if self._busy or self._has_exited or not self._queue:
             return
         self._busy = True
         self._batch, self._queue = self._queue, []
         rng = self._rng
-        span_us = rng.randint(*(_WRITE_US if self._disk.level == "process" else _SYNC_US)) * self._disk.pace
+        duration_us = rng.randint(*(_WRITE_US if self._disk.level == "process" else _SYNC_US)) * self._disk.slowdown
         if self._disk.is_slow:
-            span_us += rng.randint(*_SLOW_US)
-        self._later(span_us, self._try)
+            duration_us += rng.randint(*_SLOW_US)
+        self._call_later(duration_us, self._write_batch)
 
-    def _try(self) -> None:
+    def _write_batch(self) -> None:
         disk = self._disk
-        if self._over:
+        if self._has_exited:
             return
         if disk.fails:
             self.is_broken = True
-            self._failed(DiskFault.FAILED, "the sync failed")
+            self._on_failed(DiskFault.FAILED, "the sync failed")
             return
         if disk.is_full:
             if not self._full:
                 self._full = True
-                self._failed(DiskFault.FULL, "no room")
-                self._later(_AGAIN_US, self._look)
+                self._on_failed(DiskFault.FULL, "no room")
+                self._call_later(_RETRY_US, self._poll_free_space)
             if not disk.reserve:
-                self._later(_AGAIN_US, self._try)
+                self._call_later(_RETRY_US, self._write_batch)
                 return
             disk.reserve -= 1
         batch, self._batch = self._batch, []
@@ -340,15 +342,15 @@ class Drive:
         if disk.level == "power" or self._rng.randrange(_SYNCED_EVERY) == 0:
             disk.sync()
         self._busy = False
-        self._written(batch)
-        self._go_on()
+        self._on_written(batch)
+        self._start_next_batch()
 
-    def _look(self) -> None:
+    def _poll_free_space(self) -> None:
         """Poll until the disk has free space again, then refill the reserve and notify the node."""
-        if self._over or self.is_broken:
+        if self._has_exited or self.is_broken:
             return
         if self._disk.is_full:
-            self._later(_AGAIN_US, self._look)
+            self._call_later(_RETRY_US, self._poll_free_space)
             return
         self._full, self._disk.reserve = False, RESERVE_COUNT
-        self._has_room()
+        self._on_space_available()

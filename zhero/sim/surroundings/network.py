@@ -22,12 +22,12 @@ from ...codec import frames as wire
 from ...core.schema.messages import Frame
 from ...core.schema.values import Incarnation, ProbeResult
 from ...errors import ZheroError
-from ..story import BrokenPromise
-from .wires import Load, Pipe, Ways
+from ..story import InvariantViolation
+from .wires import SimPipe, SimRoutes, WirePayload
 
 CHANNEL_MAX_COUNT = 1_000
 """The maximum number of frames queued or in flight on one channel. Further frames are dropped."""
-BEATS_MAX_COUNT = 30
+HEARTBEATS_MAX_COUNT = 30
 """The maximum number of heartbeats in flight to one subscriber. It is low, so that a long cut reaches it."""
 LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
@@ -38,16 +38,16 @@ _HINT_US = (100, 50_000)
 _LATE_HINT_US = 5_000_000
 
 
-class Process(Protocol):
+class SimProcess(Protocol):
     """A simulated process, as the network sees it."""
 
     @property
-    def place(self) -> str:
+    def address(self) -> str:
         """The name of the address at which the process runs."""
         ...
 
     @property
-    def is_stopped(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether the process is paused, so that it cannot even complete a handshake."""
         ...
 
@@ -56,85 +56,87 @@ class Process(Protocol):
         ...
 
 
-def place_of(endpoint: str) -> str:
+def address_of(endpoint: str) -> str:
     """Return the name of the address that an endpoint belongs to."""
     return endpoint.removeprefix("tcp://").partition(":")[0]
 
 
-class Network:
+class SimNetwork:
     """All listeners and connections of one simulation."""
 
-    def __init__(self, ways: Ways, cluster: str, seen: Counter[str]) -> None:
-        self.ways = ways
-        self.seen = seen
+    def __init__(self, routes: SimRoutes, cluster: str, coverage: Counter[str]) -> None:
+        self.routes = routes
+        self.coverage = coverage
         self.garbage_count = 0
         self.lost_count = 0
         self.advertised: dict[str, None] = {}  # endpoints behind proxies, where a refused connection proves nothing
         self.hosts: dict[str, int] = {}  # address -> host number
-        self.losses: dict[tuple[str, str], list[int]] = {}  # sorted address pair -> times of broken connections
+        self.broken_at_us: dict[tuple[str, str], list[int]] = {}  # sorted address pair -> times of broken connections
         self._tag = wire.cluster_tag(cluster)
-        self._listeners: dict[str, Process] = {}
-        self._channels: list[Channel] = []
-        self._subscriptions: list[Subscription] = []
-        self._heard: dict[int, dict[Incarnation, Channel]] = {}  # id of a process -> sender -> channel last used
+        self._listeners: dict[str, SimProcess] = {}
+        self._channels: list[SimChannel] = []
+        self._subscriptions: list[SimSubscription] = []
+        self._reply_channels: dict[
+            int, dict[Incarnation, SimChannel]
+        ] = {}  # id of a process -> sender -> channel last used
 
     # --- processes ------------------------------------------------------------------------------------------------
 
-    def listen(self, endpoint: str, process: Process) -> None:
+    def listen(self, endpoint: str, process: SimProcess) -> None:
         """Register a process as the listener at an endpoint."""
         self._listeners[endpoint] = process
 
-    def listener(self, endpoint: str) -> Process | None:
+    def listener(self, endpoint: str) -> SimProcess | None:
         return self._listeners.get(endpoint)
 
-    def end(self, process: Process, *, killed: bool) -> None:
+    def remove_process(self, process: SimProcess, *, killed: bool) -> None:
         """Remove an exited process. Its frames in flight may still arrive, but a kill loses some of them."""
-        for endpoint in [endpoint for endpoint, one in self._listeners.items() if one is process]:
+        for endpoint in [endpoint for endpoint, listener in self._listeners.items() if listener is process]:
             del self._listeners[endpoint]
-        self._heard.pop(id(process), None)
+        self._reply_channels.pop(id(process), None)
         for channel in self._channels[:]:
             if channel.owner is process:
-                channel.end(killed=killed)
+                channel.on_owner_exit(killed=killed)
             elif channel.listener is process:
-                channel.lose()
+                channel.break_connection()
         for subscription in self._subscriptions[:]:
             if subscription.owner is process:
                 subscription.close()
             elif subscription.publisher is process:
-                subscription.lose()
+                subscription.break_connection()
 
-    def lose(self, one: str, other: str) -> None:
+    def break_connections(self, first: str, second: str) -> None:
         """Break most connections between two addresses."""
-        pair = (min(one, other), max(one, other))
-        self.losses.setdefault(pair, []).append(self.ways.now_us())
-        links: list[Channel | Subscription] = [*self._channels, *self._subscriptions]
+        pair = (min(first, second), max(first, second))
+        self.broken_at_us.setdefault(pair, []).append(self.routes.now_us())
+        links: list[SimChannel | SimSubscription] = [*self._channels, *self._subscriptions]
         for link in links:
-            if link.joins(one, other) and self.ways.rng.random() < 0.7:
-                link.lose()
+            if link.connects(first, second) and self.routes.rng.random() < 0.7:
+                link.break_connection()
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def open(
         self,
-        owner: Process,
+        owner: SimProcess,
         endpoint: str,
         on_lost: Callable[[], None],
-        hear: Callable[[Frame], None] | None = None,
-    ) -> Channel:
+        on_frame: Callable[[Frame], None] | None = None,
+    ) -> SimChannel:
         """Open a channel to an endpoint. If `on_frame` is given, it receives the frames sent back on the channel."""
-        channel = Channel(self, owner, endpoint, on_lost, hear)
+        channel = SimChannel(self, owner, endpoint, on_lost, on_frame)
         self._channels.append(channel)
         return channel
 
     def subscribe(
-        self, owner: Process, endpoint: str, on_lost: Callable[[], None], hear: Callable[[Frame], None]
-    ) -> Subscription:
+        self, owner: SimProcess, endpoint: str, on_lost: Callable[[], None], on_frame: Callable[[Frame], None]
+    ) -> SimSubscription:
         """Subscribe to the heartbeats published at an endpoint. The subscription takes effect after a delay."""
-        subscription = Subscription(self, owner, endpoint, on_lost, hear)
+        subscription = SimSubscription(self, owner, endpoint, on_lost, on_frame)
         self._subscriptions.append(subscription)
         return subscription
 
-    def publish(self, process: Process, frame: Frame) -> None:
+    def publish(self, process: SimProcess, frame: Frame) -> None:
         """Send a frame to all subscribers of a process."""
         sent: Frame | None = None
         for subscription in self._subscriptions:
@@ -142,68 +144,68 @@ class Network:
                 sent = self.through_codec(frame) if sent is None else sent
                 subscription.write(sent)
 
-    def answer(self, process: Process, to: Incarnation, frame: Frame) -> None:
+    def reply_to_client(self, process: SimProcess, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a client over the channel that the client last used."""
-        channel = self._heard.get(id(process), {}).get(to)
-        if channel is None or channel.back is None:
+        channel = self._reply_channels.get(id(process), {}).get(to)
+        if channel is None or channel.reply_pipe is None:
             self.lost_count += 1
         else:
-            channel.back.write(self.through_codec(frame))
+            channel.reply_pipe.write(self.through_codec(frame))
 
-    def probe(self, owner: Process, endpoint: str, tell: Callable[[ProbeResult], None]) -> None:
+    def probe(self, owner: SimProcess, endpoint: str, on_result: Callable[[ProbeResult], None]) -> None:
         """Try a plain TCP connect to an endpoint, and pass the result to `on_result`."""
-        ways = self.ways
-        place = place_of(endpoint)
-        if (owner.place, place) in ways.refused:
-            self.seen["probe refused by a firewall"] += 1
-            ways.later(ways.delay_us(), lambda: tell(ProbeResult.REFUSED))
+        routes = self.routes
+        address = address_of(endpoint)
+        if (owner.address, address) in routes.refused:
+            self.coverage["probe refused by a firewall"] += 1
+            routes.call_later(routes.delay_us(), lambda: on_result(ProbeResult.REFUSED))
             return
-        if not ways.reaches_and_back(owner.place, place):
-            self.seen["probe without an answer"] += 1
-            ways.later(ways.rng.randint(_PROBE_US // 2, _PROBE_US), lambda: tell(ProbeResult.UNKNOWN))
+        if not routes.reaches_both_ways(owner.address, address):
+            self.coverage["probe without an answer"] += 1
+            routes.call_later(routes.rng.randint(_PROBE_US // 2, _PROBE_US), lambda: on_result(ProbeResult.UNKNOWN))
             return
 
         def arrive() -> None:
             refused = endpoint not in self._listeners
             if endpoint in self.advertised:
-                refused = ways.rng.random() < 0.5
-            self.seen["probe refused" if refused else "probe accepted"] += 1
-            near = self.hosts.get(owner.place) == self.hosts.get(place)
-            tell(ProbeResult.UNKNOWN if not refused else ProbeResult.GONE if near else ProbeResult.REFUSED)
+                refused = routes.rng.random() < 0.5
+            self.coverage["probe refused" if refused else "probe accepted"] += 1
+            is_same_host = self.hosts.get(owner.address) == self.hosts.get(address)
+            on_result(ProbeResult.UNKNOWN if not refused else ProbeResult.GONE if is_same_host else ProbeResult.REFUSED)
 
-        ways.later(min(_PROBE_US, 2 * ways.delay_us()), arrive)
+        routes.call_later(min(_PROBE_US, 2 * routes.delay_us()), arrive)
 
     # --- support for channels -----------------------------------------------------------------------------------------
 
     def through_codec(self, frame: Frame) -> Frame:
         """Encode and decode a frame, and check that the result equals the original."""
-        read = wire.decode(wire.encode(frame, self._tag), self._tag)
-        if read != frame:
-            raise BrokenPromise(f"frame changed in a codec round trip: {frame}")
-        return read
+        decoded = wire.decode(wire.encode(frame, self._tag), self._tag)
+        if decoded != frame:
+            raise InvariantViolation(f"frame changed in a codec round trip: {frame}")
+        return decoded
 
-    def spoil(self, frame: Frame) -> bytes:
+    def corrupt(self, frame: Frame) -> bytes:
         """Encode a frame, then change, remove or add some bytes."""
-        rng = self.ways.rng
+        rng = self.routes.rng
         data = bytearray(wire.encode(frame, self._tag))
-        place = rng.randrange(len(data))
-        how = rng.randrange(4)
-        if how == 0:
-            data[place] ^= 1 << rng.randrange(8)
-        elif how == 1:
-            del data[place:]
-        elif how == 2:
+        offset = rng.randrange(len(data))
+        method = rng.randrange(4)
+        if method == 0:
+            data[offset] ^= 1 << rng.randrange(8)
+        elif method == 1:
+            del data[offset:]
+        elif method == 2:
             data += rng.randbytes(5)
         else:
-            data = bytearray(rng.randbytes(place))
+            data = bytearray(rng.randbytes(offset))
         return bytes(data)
 
-    def arrive(self, channel: Channel, listener: Process, load: Load) -> None:
+    def arrive(self, channel: SimChannel, listener: SimProcess, payload: WirePayload) -> None:
         """Deliver a payload to a listener, unless it fails to decode."""
-        frame = load if isinstance(load, Frame) else self._read(load)
+        frame = payload if isinstance(payload, Frame) else self._read(payload)
         if frame is not None:
-            heard = self._heard.setdefault(id(listener), {})
-            heard[frame.sender] = channel
+            channels = self._reply_channels.setdefault(id(listener), {})
+            channels[frame.sender] = channel
             listener.receive(frame)
 
     def _read(self, data: bytes) -> Frame | None:
@@ -213,26 +215,26 @@ class Network:
             self.garbage_count += 1
             return None
 
-    def hint(self, source: str, target: str, on_lost: Callable[[], None]) -> None:
+    def report_disconnect(self, source: str, target: str, on_lost: Callable[[], None]) -> None:
         """Notify the other end that its connection broke. The notification may be prompt, late or lost."""
-        rng = self.ways.rng
+        rng = self.routes.rng
         chance = rng.random()
-        if not self.ways.reaches(source, target) or chance < 0.05:
-            self.seen["disconnect never reported"] += 1
+        if not self.routes.reaches(source, target) or chance < 0.05:
+            self.coverage["disconnect never reported"] += 1
         elif chance < 0.15:
-            self.seen["disconnect reported late"] += 1
-            self.ways.later(rng.randint(_HINT_US[1], _LATE_HINT_US), on_lost)
+            self.coverage["disconnect reported late"] += 1
+            self.routes.call_later(rng.randint(_HINT_US[1], _LATE_HINT_US), on_lost)
         else:
-            self.ways.later(rng.randint(*_HINT_US), on_lost)
+            self.routes.call_later(rng.randint(*_HINT_US), on_lost)
 
-    def forget(self, link: Channel | Subscription) -> None:
-        if isinstance(link, Channel):
+    def forget(self, link: SimChannel | SimSubscription) -> None:
+        if isinstance(link, SimChannel):
             self._channels.remove(link)
         else:
             self._subscriptions.remove(link)
 
 
-class Channel:
+class SimChannel:
     """An outgoing channel from one process to an endpoint, which reconnects automatically.
 
     Attributes:
@@ -242,22 +244,22 @@ class Channel:
 
     def __init__(
         self,
-        network: Network,
-        owner: Process,
+        network: SimNetwork,
+        owner: SimProcess,
         endpoint: str,
         on_lost: Callable[[], None],
-        hear: Callable[[Frame], None] | None,
+        on_frame: Callable[[Frame], None] | None,
     ) -> None:
         self.owner = owner
         self.endpoint = endpoint
-        self.listener: Process | None = None
-        self.back: Pipe | None = None
+        self.listener: SimProcess | None = None
+        self.reply_pipe: SimPipe | None = None
         self._network = network
-        self._ways = network.ways
+        self._routes = network.routes
         self._on_lost = on_lost
-        self._hear = hear
-        self._waiting: deque[Load] = deque()
-        self._pipe: Pipe | None = None
+        self._on_frame = on_frame
+        self._waiting: deque[WirePayload] = deque()
+        self._pipe: SimPipe | None = None
         self._closed = False
         self._was_up = False
         self._dial_later(_DIAL_US)
@@ -266,36 +268,38 @@ class Channel:
         """Send a frame now, or queue it until a process listens at the endpoint."""
         self.send_bytes(self._network.through_codec(frame))
 
-    def send_bytes(self, load: Load) -> None:
+    def send_bytes(self, payload: WirePayload) -> None:
         """Send or queue a payload without passing it through the codec."""
-        under_way = len(self._waiting) + (len(self._pipe.flying) if self._pipe is not None else 0)
+        pending_count = len(self._waiting) + (len(self._pipe.in_flight) if self._pipe is not None else 0)
         if self._closed:
             self._network.lost_count += 1
-        elif under_way >= CHANNEL_MAX_COUNT:
+        elif pending_count >= CHANNEL_MAX_COUNT:
             self._network.lost_count += 1
-            self._network.seen["channel full"] += 1
+            self._network.coverage["channel full"] += 1
         elif self._pipe is not None:
-            self._pipe.write(load)
+            self._pipe.write(payload)
         else:
-            self._waiting.append(load)
+            self._waiting.append(payload)
 
-    def lose(self) -> None:
+    def break_connection(self) -> None:
         """Break the connection. Some or all frames in flight are lost, and the rest are queued again."""
         pipe, listener = self._pipe, self.listener
         if pipe is None or listener is None:
             return
-        rest = pipe.shut()
-        if self.back is not None:
-            self.back.shut()
-        lost_count = len(rest) if self._ways.rng.random() < 0.5 else self._ways.rng.randint(0, len(rest))
+        undelivered = pipe.close()
+        if self.reply_pipe is not None:
+            self.reply_pipe.close()
+        lost_count = (
+            len(undelivered) if self._routes.rng.random() < 0.5 else self._routes.rng.randint(0, len(undelivered))
+        )
         self._network.lost_count += lost_count
-        self._waiting.extend(rest[lost_count:])
-        self._pipe, self.back, self.listener = None, None, None
+        self._waiting.extend(undelivered[lost_count:])
+        self._pipe, self.reply_pipe, self.listener = None, None, None
         if not self._closed:
-            self._network.hint(listener.place, self.owner.place, self._on_lost)
+            self._network.report_disconnect(listener.address, self.owner.address, self._on_lost)
             self._dial_later(_REDIAL_US)
 
-    def end(self, *, killed: bool) -> None:
+    def on_owner_exit(self, *, killed: bool) -> None:
         """Close the channel because its process has exited: at once after a kill, otherwise after a linger period."""
         if killed:
             self.close()
@@ -304,7 +308,7 @@ class Channel:
 
     def linger(self) -> None:
         """Close the channel after a short delay that lets queued frames leave."""
-        self._ways.later(LINGER_US, self.close)
+        self._routes.call_later(LINGER_US, self.close)
 
     def close(self) -> None:
         """Close the channel now. Some frames in flight still arrive."""
@@ -312,62 +316,65 @@ class Channel:
             return
         self._closed = True
         if self._pipe is not None:
-            self._network.lost_count += len(self._pipe.shut(self._ways.rng.randint(0, len(self._pipe.flying))))
-        if self.back is not None:
-            self.back.shut()
+            self._network.lost_count += len(self._pipe.close(self._routes.rng.randint(0, len(self._pipe.in_flight))))
+        if self.reply_pipe is not None:
+            self.reply_pipe.close()
         self._waiting.clear()
         self._network.forget(self)
 
-    def joins(self, one: str, other: str) -> bool:
+    def connects(self, first: str, second: str) -> bool:
         """Return whether the channel currently connects the two addresses."""
-        return self.listener is not None and {self.owner.place, self.listener.place} == {one, other}
+        return self.listener is not None and {self.owner.address, self.listener.address} == {first, second}
 
-    def _dial_later(self, span_us: tuple[int, int]) -> None:
-        self._ways.later(self._ways.rng.randint(*span_us), self._dial)
+    def _dial_later(self, range_us: tuple[int, int]) -> None:
+        self._routes.call_later(self._routes.rng.randint(*range_us), self._dial)
 
     def _dial(self) -> None:
         if self._closed or self._pipe is not None:
             return
         listener = self._network.listener(self.endpoint)
-        if listener is None or not _can_meet(self._ways, self.owner, listener):
+        if listener is None or not _can_connect(self._routes, self.owner, listener):
             self._dial_later(_REDIAL_US)
             return
         if self._waiting and self._was_up:
-            self._network.seen["resent after a reconnect"] += 1
+            self._network.coverage["resent after a reconnect"] += 1
         self._was_up = True
         self.listener = listener
-        self._pipe = Pipe(
-            self._ways, self.owner.place, listener.place, lambda load: self._network.arrive(self, listener, load)
+        self._pipe = SimPipe(
+            self._routes,
+            self.owner.address,
+            listener.address,
+            lambda payload: self._network.arrive(self, listener, payload),
         )
-        if self._hear is not None:
-            self.back = Pipe(self._ways, listener.place, self.owner.place, self._come_back)
+        if self._on_frame is not None:
+            self.reply_pipe = SimPipe(self._routes, listener.address, self.owner.address, self._receive_reply)
         while self._waiting:
             self._pipe.write(self._waiting.popleft())
 
-    def _come_back(self, load: Load) -> None:
-        if self._hear is not None and isinstance(load, Frame):
-            self._hear(load)
+    def _receive_reply(self, payload: WirePayload) -> None:
+        if self._on_frame is not None and isinstance(payload, Frame):
+            self._on_frame(payload)
 
 
-class Subscription:
+class SimSubscription:
     """One process's subscription to the heartbeats published at an endpoint."""
 
     def __init__(
         self,
-        network: Network,
-        owner: Process,
+        network: SimNetwork,
+        owner: SimProcess,
         endpoint: str,
         on_lost: Callable[[], None],
-        hear: Callable[[Frame], None],
+        on_frame: Callable[[Frame], None],
     ) -> None:
         self.owner = owner
         self.endpoint = endpoint
-        self.publisher: Process | None = None
+        self.publisher: SimProcess | None = None
         self._network = network
-        self._ways = network.ways
+        self._routes = network.routes
         self._on_lost = on_lost
-        self._hear = hear
-        self._pipe: Pipe | None = None
+        self._on_frame = on_frame
+        self._pipe: SimPipe | None = None
         self._closed = False
         self._dial_later(_DIAL_US)
 
@@ -375,21 +382,21 @@ class Subscription:
         """Forward a published heartbeat to the subscriber, or drop it."""
         if self._pipe is None:
             return
-        if len(self._pipe.flying) >= BEATS_MAX_COUNT:
-            self._network.seen["heartbeat queue overflow"] += 1
-        elif self._ways.rng.random() < self._ways.weather.drop_share:
-            self._network.seen["heartbeat dropped"] += 1
+        if len(self._pipe.in_flight) >= HEARTBEATS_MAX_COUNT:
+            self._network.coverage["heartbeat queue overflow"] += 1
+        elif self._routes.rng.random() < self._routes.network_quality.drop_share:
+            self._network.coverage["heartbeat dropped"] += 1
         else:
             self._pipe.write(frame)
 
-    def lose(self) -> None:
+    def break_connection(self) -> None:
         """Break the connection, losing some of the heartbeats in flight, and reconnect later."""
         publisher = self.publisher
         if self._pipe is None or publisher is None:
             return
-        self._pipe.shut(self._ways.rng.randint(0, len(self._pipe.flying)))
+        self._pipe.close(self._routes.rng.randint(0, len(self._pipe.in_flight)))
         self._pipe, self.publisher = None, None
-        self._network.hint(publisher.place, self.owner.place, self._on_lost)
+        self._network.report_disconnect(publisher.address, self.owner.address, self._on_lost)
         self._dial_later(_REDIAL_US)
 
     def close(self) -> None:
@@ -398,43 +405,43 @@ class Subscription:
             return
         self._closed = True
         if self._pipe is not None:
-            self._pipe.shut()
+            self._pipe.close()
         self.publisher = None
         self._network.forget(self)
 
-    def joins(self, one: str, other: str) -> bool:
+    def connects(self, first: str, second: str) -> bool:
         """Return whether the subscription currently connects the two addresses."""
-        return self.publisher is not None and {self.owner.place, self.publisher.place} == {one, other}
+        return self.publisher is not None and {self.owner.address, self.publisher.address} == {first, second}
 
-    def _dial_later(self, span_us: tuple[int, int]) -> None:
-        self._ways.later(self._ways.rng.randint(*span_us), self._dial)
+    def _dial_later(self, range_us: tuple[int, int]) -> None:
+        self._routes.call_later(self._routes.rng.randint(*range_us), self._dial)
 
     def _dial(self) -> None:
         """Connect to the publisher. The subscription takes effect after a further delay."""
         if self._closed or self._pipe is not None:
             return
         publisher = self._network.listener(self.endpoint)
-        if publisher is None or not _can_meet(self._ways, self.owner, publisher):
+        if publisher is None or not _can_connect(self._routes, self.owner, publisher):
             self._dial_later(_REDIAL_US)
             return
-        rng = self._ways.rng
+        rng = self._routes.rng
         slow_us = rng.randint(0, _SLOW_JOIN_US) if rng.random() < 0.3 else rng.randint(*_DIAL_US)
-        self._ways.later(slow_us, lambda: self._join(publisher))
+        self._routes.call_later(slow_us, lambda: self._join(publisher))
 
-    def _join(self, publisher: Process) -> None:
+    def _join(self, publisher: SimProcess) -> None:
         if self._closed or self._pipe is not None:
             return
         if self._network.listener(self.endpoint) is not publisher:
             self._dial_later(_REDIAL_US)
             return
         self.publisher = publisher
-        self._pipe = Pipe(self._ways, publisher.place, self.owner.place, self._arrive)
+        self._pipe = SimPipe(self._routes, publisher.address, self.owner.address, self._arrive)
 
-    def _arrive(self, load: Load) -> None:
-        if isinstance(load, Frame):
-            self._hear(load)
+    def _arrive(self, payload: WirePayload) -> None:
+        if isinstance(payload, Frame):
+            self._on_frame(payload)
 
 
-def _can_meet(ways: Ways, one: Process, other: Process) -> bool:
+def _can_connect(routes: SimRoutes, first: SimProcess, second: SimProcess) -> bool:
     """Return whether two processes can complete a handshake now."""
-    return not (one.is_stopped or other.is_stopped) and ways.reaches_and_back(one.place, other.place)
+    return not (first.is_paused or second.is_paused) and routes.reaches_both_ways(first.address, second.address)

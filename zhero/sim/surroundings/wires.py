@@ -17,17 +17,17 @@ from random import Random
 
 from ...core.schema.messages import Frame
 
-Later = Callable[[int, Callable[[], None]], None]
+CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
-Load = Frame | bytes
+WirePayload = Frame | bytes
 """A frame that has passed through the codec, or raw bytes that may not be a valid frame."""
 
-_AGAIN_US = 1_000_000
+_RETRANSMIT_MAX_US = 1_000_000
 """The maximum delay before stalled frames are retransmitted after a route is healed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class NetworkQuality:
     """The delay and loss characteristics of a simulated network.
 
     Attributes:
@@ -43,7 +43,7 @@ class Weather:
     drop_share: float = 0.01
 
 
-class Ways:
+class SimRoutes:
     """The reachability and delay between all addresses.
 
     Attributes:
@@ -52,28 +52,30 @@ class Ways:
         refused: The routes on which a firewall refuses connections.
     """
 
-    def __init__(self, rng: Random, weather: Weather, now_us: Callable[[], int], later: Later) -> None:
+    def __init__(
+        self, rng: Random, network_quality: NetworkQuality, now_us: Callable[[], int], call_later: CallLater
+    ) -> None:
         self.rng = rng
-        self.weather = weather
+        self.network_quality = network_quality
         self.now_us = now_us
-        self.later = later
+        self.call_later = call_later
         self.cuts: dict[tuple[str, str], int] = {}
         self.healed_us: dict[tuple[str, str], int] = {}
         self.refused: set[tuple[str, str]] = set()
-        self._still: list[Pipe] = []
+        self._stalled_pipes: list[SimPipe] = []
 
     def delay_us(self) -> int:
         """Draw the delay of the next frame."""
-        weather, rng = self.weather, self.rng
-        if rng.random() < weather.slow_share:
-            return rng.randint(weather.delay_us[0], weather.slow_us)
-        return rng.randint(*weather.delay_us)
+        network_quality, rng = self.network_quality, self.rng
+        if rng.random() < network_quality.slow_share:
+            return rng.randint(network_quality.delay_us[0], network_quality.slow_us)
+        return rng.randint(*network_quality.delay_us)
 
     def reaches(self, source: str, target: str) -> bool:
         """Return whether frames from `source` currently reach `target`."""
         return (source, target) not in self.cuts
 
-    def reaches_and_back(self, source: str, target: str) -> bool:
+    def reaches_both_ways(self, source: str, target: str) -> bool:
         return self.reaches(source, target) and self.reaches(target, source)
 
     def cut(self, source: str, target: str) -> None:
@@ -84,9 +86,9 @@ class Ways:
         """Heal the route from `source` to `target`, and resume the stalled pipes."""
         if self.cuts.pop((source, target), None) is not None:
             self.healed_us[source, target] = self.now_us()
-            still, self._still = self._still, []
-            for pipe in still:
-                pipe.go_on()
+            stalled, self._stalled_pipes = self._stalled_pipes, []
+            for pipe in stalled:
+                pipe.resume()
 
     def heal_all(self) -> None:
         """Heal every cut route."""
@@ -99,64 +101,64 @@ class Ways:
             return self.now_us()
         return self.healed_us.get((source, target), -(1 << 60))
 
-    def stand_still(self, pipe: Pipe) -> None:
+    def park(self, pipe: SimPipe) -> None:
         """Register a stalled pipe, to be resumed when a route is healed."""
-        self._still.append(pipe)
+        self._stalled_pipes.append(pipe)
 
 
-class Pipe:
+class SimPipe:
     """One direction of one simulated TCP connection."""
 
-    def __init__(self, ways: Ways, source: str, target: str, deliver: Callable[[Load], None]) -> None:
-        self.flying: deque[Load] = deque()
+    def __init__(self, routes: SimRoutes, source: str, target: str, deliver: Callable[[WirePayload], None]) -> None:
+        self.in_flight: deque[WirePayload] = deque()
         self.is_open = True
-        self._ways = ways
+        self._routes = routes
         self._source = source
         self._target = target
         self._deliver = deliver
         self._arrives_us = 0
-        self._stands_still = False
+        self._is_stalled = False
         self._generation = 0
 
-    def write(self, load: Load) -> None:
+    def write(self, payload: WirePayload) -> None:
         """Send a payload. It arrives after all earlier payloads, or never."""
-        self.flying.append(load)
-        if not self._stands_still:
-            self._expect(self._ways.delay_us())
+        self.in_flight.append(payload)
+        if not self._is_stalled:
+            self._schedule_arrival(self._routes.delay_us())
 
-    def shut(self, arriving_count: int = 0) -> list[Load]:
+    def close(self, arriving_count: int = 0) -> list[WirePayload]:
         """Close the pipe. Only the first `arriving_count` payloads in flight still arrive.
 
         Returns:
             The payloads that will not arrive.
         """
-        flying = list(self.flying)
-        self.flying = deque(flying[:arriving_count])
-        self.is_open = bool(self.flying)
-        return flying[arriving_count:]
+        in_flight = list(self.in_flight)
+        self.in_flight = deque(in_flight[:arriving_count])
+        self.is_open = bool(self.in_flight)
+        return in_flight[arriving_count:]
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Retransmit the payloads in flight if the pipe was stalled."""
-        if not self._stands_still:
+        if not self._is_stalled:
             return
-        self._stands_still = False
+        self._is_stalled = False
         self._generation += 1
-        again_us = self._ways.rng.randint(0, _AGAIN_US)
-        for _ in self.flying:
-            self._expect(again_us + self._ways.delay_us())
+        retransmit_us = self._routes.rng.randint(0, _RETRANSMIT_MAX_US)
+        for _ in self.in_flight:
+            self._schedule_arrival(retransmit_us + self._routes.delay_us())
 
-    def _expect(self, delay_us: int) -> None:
-        now_us = self._ways.now_us()
+    def _schedule_arrival(self, delay_us: int) -> None:
+        now_us = self._routes.now_us()
         self._arrives_us = max(self._arrives_us, now_us + delay_us)
         generation = self._generation
-        self._ways.later(self._arrives_us - now_us, lambda: self._arrive(generation))
+        self._routes.call_later(self._arrives_us - now_us, lambda: self._arrive(generation))
 
     def _arrive(self, generation: int) -> None:
-        if not self.flying or self._stands_still or generation != self._generation:
+        if not self.in_flight or self._is_stalled or generation != self._generation:
             return
-        if not self._ways.reaches(self._source, self._target):
-            self._stands_still = True
-            self._ways.stand_still(self)
+        if not self._routes.reaches(self._source, self._target):
+            self._is_stalled = True
+            self._routes.park(self)
             return
-        load = self.flying.popleft()
-        self._deliver(load)
+        payload = self.in_flight.popleft()
+        self._deliver(payload)

@@ -346,7 +346,7 @@ def test_abandoned_request_is_withdrawn_from_the_primary() -> None:
     cluster.run(20)
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
-    a.engine.give_up(ref)
+    a.engine.abandon_call(ref)
     a.ask(GetStatus())  # This call flushes the next frame.
     cluster.run(20)
     assert AbandonRequest(cluster.said(PeerRequest)[0].ref) in cluster.said(AbandonRequest)

@@ -51,7 +51,7 @@ from zhero.core.schema.values import (
     TaskSpec,
     child_job_id,
 )
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 
 def living(cluster: Cluster) -> list[Peer]:
@@ -871,7 +871,7 @@ def _heir_and_copy(*, heir_is_lower: bool) -> Cluster:
     cluster = Cluster()
     for name, number in (("a", 1 if heir_is_lower else 9), ("c", 2), ("b", 5)):
         slots = 0 if name == "b" else 4
-        peer = cluster.start(name, "a", slots=slots, disk=Disk(NodeId(number.to_bytes(16))))
+        peer = cluster.start(name, "a", slots=slots, disk=SimDisk(NodeId(number.to_bytes(16))))
         peer.works_ms = 1_000_000
         peer.define(T)
         cluster.run(3_000)

@@ -19,14 +19,14 @@ from zhero.core.schema.facts import TakeoverCompleted
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
 from zhero.core.schema.values import Incarnation, JobId, MemberInfo, NodeId, ShardId
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 SLOW_MS = 60_000
 LITTLE = 1
 """A seed with which only a small part of a disk is damaged."""
 
 
-def start(cluster: Cluster, name: str, *seeds: str, disk: Disk | None = None, works_ms: int = 20) -> Peer:
+def start(cluster: Cluster, name: str, *seeds: str, disk: SimDisk | None = None, works_ms: int = 20) -> Peer:
     peer = cluster.start(name, *seeds, disk=disk) if disk is not None else cluster.restart(name, *seeds)
     peer.works_ms = works_ms
     peer.define(T, ONCE, ALL)
@@ -48,7 +48,7 @@ def home_with_less() -> tuple[Cluster, Peer, Peer, list[JobId]]:
     cluster.until(lambda: isinstance(a.answer, Accepted))
     cluster.run(100)
     crash(cluster, "a", "b")
-    a.disk.lose(0)
+    a.disk.lose_unsynced(0)
     a, b = start(cluster, "a", "b", works_ms=SLOW_MS), start(cluster, "b", "a", works_ms=SLOW_MS)
     return cluster, a, b, jobs
 
@@ -154,7 +154,7 @@ def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
     crash(cluster, "b")
     for number, peer in enumerate((a, b)):
         assert peer.disk is not None
-        peer.disk.spoil(Random(LITTLE), NodeId(bytes([100 + number]) * 16))
+        peer.disk.corrupt(Random(LITTLE), NodeId(bytes([100 + number]) * 16))
     a, b = start(cluster, "a", "b", works_ms=SLOW_MS), start(cluster, "b", "a", works_ms=SLOW_MS)
     cluster.run(20_000)
     assert len(homes(cluster, jobs)) == 1

@@ -141,7 +141,7 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     told = [it.is_over for it in node.told(JournalLate)]
     assert told == [False, True] * (len(told) // 2)
     assert node.disk is not None
-    (own,) = [shelf for shelf in node.disk.found().segments if shelf.shard_id.name == "own"]
+    (own,) = [shelf for shelf in node.disk.read().segments if shelf.shard_id.name == "own"]
     assert len(rebuild_shard(own, LIMITS)) == len(node.engine.shards.own.shard)
     node = restarted(cluster)
     assert node.outcomes(jobs, 200_000) == {"succeeded": len(jobs)}

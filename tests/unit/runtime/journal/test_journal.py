@@ -76,7 +76,7 @@ from zhero.runtime.journal.journal import PAGE_BYTES, VERSION, Journal
 from zhero.runtime.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero.runtime.journal.tables import Op
 from zhero.runtime.journal.wal import find_wal_damage
-from zhero.sim.surroundings.disk import Disk
+from zhero.sim.surroundings.disk import SimDisk
 
 PATIENCE_S = 60.0
 LIFE = Incarnation(NodeId(bytes(16)), 1_000, 0)
@@ -180,7 +180,7 @@ def told(shard: Shard) -> tuple[object, ...]:
 @pytest.mark.parametrize("level", ["process", "power"])
 @pytest.mark.parametrize("count", [10, 25_000])
 def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, count: int) -> None:
-    home, simulated = Home(), Disk(LIFE.node)
+    home, simulated = Home(), SimDisk(LIFE.node)
     jobs = [JobId(number) for number in range(1, count + 1)]
     steps = [
         [put(1, count), ScheduleSet("tick", 1_000, False, 7, NOW_MS + 5)],
@@ -205,7 +205,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
         again = rebuilt(kept.journal)
         assert told(again) == told(home.log.shard)
         assert (shelf.last_index > 0) == (count > 20_000)
-        assert [it.chunks_bytes for it in simulated.found().segments] == [shelf.chunks_bytes]
+        assert [it.chunks_bytes for it in simulated.read().segments] == [shelf.chunks_bytes]
         again.check()
 
 
