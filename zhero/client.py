@@ -71,8 +71,8 @@ from .runtime.execution.main_module import refuse_while_imported
 from .runtime.mailbox import Mailbox, ThreadCall
 from .runtime.network.connection import ClientConnection
 from .settings import resolve as settings
-from .tasks.job import refuse_on_a_loop
-from .tasks.middleware import Around, around_enqueues, of_hub
+from .tasks.job import require_no_event_loop
+from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .views.log import told_by_others
 
 NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
@@ -209,10 +209,10 @@ class Client(Hub):
         insecure: bool | None = None,
         key_file: str | Path | None = None,
         allow: str | list[str] | None = None,
-        middleware: Iterable[Around] = (),
+        middleware: Iterable[MiddlewareLike] = (),
     ) -> None:
         super().__init__()
-        self.around = around_enqueues(of_hub(middleware))
+        self.around = enqueue_middleware(parse_hub_middleware(middleware))
         self.settings = settings.resolve(
             cluster=cluster,
             join=join,
@@ -305,7 +305,7 @@ class Client(Hub):
         self._closed.set()
 
     def __enter__(self) -> Self:
-        refuse_on_a_loop("with zhero.Client()", "use `async with zhero.Client()` here")
+        require_no_event_loop("with zhero.Client()", "use `async with zhero.Client()` here")
         opened: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._thread = threading.Thread(
             target=asyncio.run, args=[self._serve(opened)], name="zhero-client", daemon=True

@@ -38,7 +38,7 @@ from .core.schema.requests import (
 from .core.schema.values import NO_JOB, Incarnation, JobId, JobInfo, Queue, SortKey, format_job_id, parse_job_id
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
 from .planning import ScheduleApi
-from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, refuse_on_a_loop
+from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
 from .tasks.task import Task, internals
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
@@ -60,7 +60,7 @@ def _make_sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> C
     name = method.__name__
 
     def wait(hub: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        refuse_on_a_loop(f"{name}_sync()", f"`await {name}(...)` here")
+        require_no_event_loop(f"{name}_sync()", f"`await {name}(...)` here")
         with hub.waiting_sync():
             return cast("R", hub.run_sync(getattr(hub, name)(*args, **kwargs)))
 
@@ -121,7 +121,7 @@ class Hub(ScheduleApi):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
-        options = self._default_options(task).given(
+        options = self._default_options(task).updated(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
         )
         (job,) = await self._enqueue(task, [{} if params is None else params], options)
@@ -148,7 +148,7 @@ class Hub(ScheduleApi):
         if isinstance(task, Task):
             return internals(task).job_options
         local_task = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
-        return NO_OPTIONS if local_task is None else internals(local_task).job_options.of_task
+        return NO_OPTIONS if local_task is None else internals(local_task).job_options.task_defaults
 
     async def _enqueue(
         self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
@@ -167,7 +167,7 @@ class Hub(ScheduleApi):
         try:
             return internals(local_task).typed(await enqueue_all(self, name, batch, options))
         except ParamsInvalid:
-            with internals(local_task).hiding(*batch):
+            with internals(local_task).redacting_errors(*batch):
                 raise
 
     # --- jobs -----------------------------------------------------------------------------------------------------

@@ -44,13 +44,13 @@ from .runtime.network.network import NetworkConfig
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .tasks.decorator import task
-from .tasks.from_clients import taken_in
-from .tasks.limits import refuse_different, with_all_tasks
+from .tasks.from_clients import validate_client_call
+from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
-from .tasks.middleware import Around, around_enqueues, of_hub
+from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.origin import Draft
-from .tasks.plans import Order
-from .tasks.starts import starts_of, take_at
+from .tasks.plans import RuntimeSchedule
+from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task, internals, running_nodes
 from .views.events import BUFFER_MAX_COUNT, Events, event_of
 from .views.models import MemberView
@@ -174,11 +174,11 @@ class Node(Hub):
         insecure: bool | None = None,
         key_file: str | Path | None = None,
         allow: str | Iterable[str] | None = None,
-        middleware: Iterable[Around] = (),
+        middleware: Iterable[MiddlewareLike] = (),
     ) -> None:
         super().__init__()
-        self._middleware = of_hub(middleware)
-        self.around = around_enqueues(self._middleware)
+        self._middleware = parse_hub_middleware(middleware)
+        self.around = enqueue_middleware(self._middleware)
         self.settings = settings.resolve(
             name=name,
             bind=bind,
@@ -237,12 +237,12 @@ class Node(Hub):
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
         by_name = {loaded.name: loaded for loaded in load([run_action, run_flow, run_plan, *tasks])}
-        by_name.update(starts_of([*by_name.values()]))
+        by_name.update(permit_tasks_for([*by_name.values()]))
         handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
         with self._tasks_lock:
-            refuse_different(internals(loaded).spec for loaded in by_name.values())
+            check_shared_limits(internals(loaded).spec for loaded in by_name.values())
             self._tasks = by_name
-            take_at(self, by_name.values())
+            bind_limits(self, by_name.values())
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_on_loop:
                 self._install_tasks(handlers, specs)
@@ -263,7 +263,7 @@ class Node(Hub):
             replace(own_task.spec, function=own_task.function_name, definition=own_task.job_options.definition)
             for own_task in tasks
         ]
-        return [with_all_tasks(spec, self.settings.max_running) for spec in specs]
+        return [with_cluster_limit(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
         """Create a job draft from a dict. To define a task, use the decorator `zhero.task` instead.
@@ -377,7 +377,7 @@ class Node(Hub):
             profile=PROFILES[config.profile],
             stuck_after_ms=round(config.stuck_after * 1000),
             node=self,
-            validate_client_call=lambda call: taken_in(call, self._tasks),
+            validate_client_call=lambda call: validate_client_call(call, self._tasks),
             on_event=self._handle_event,
             on_failure=self._lifecycle.on_heartbeat_failure,
             has_job_listeners=lambda: bool(self._events),
@@ -692,4 +692,4 @@ async def run_flow(flow: str) -> None:
 async def run_plan(api: Node, order: dict[str, Any]) -> None:
     """Handle one due time of a runtime schedule that `node.plan` created."""
     running = RUNNING.get()
-    await api.follow_plan(Order.of({"order": order}), running.run.job)
+    await api.follow_plan(RuntimeSchedule.from_params({"order": order}), running.run.job)

@@ -28,7 +28,7 @@ from .logger import LOG
 from .runtime.cron import in_zone, parse_expression, parse_zone, split_zone
 from .tasks import options
 from .tasks.job import Channel, Job, JobOptions, encode_params, enqueue_encoded
-from .tasks.plans import Order
+from .tasks.plans import RuntimeSchedule
 from .tasks.task import internals
 from .views.models import plain
 from .views.refusals import error_of
@@ -99,7 +99,7 @@ class Plan:
         await self._hub.remove_plan(self.name)
 
 
-def _to_plan(schedule: Order, hub: ScheduleApi) -> Plan:
+def _to_plan(schedule: RuntimeSchedule, hub: ScheduleApi) -> Plan:
     expression_text, zone = split_zone(schedule.cron) if schedule.cron else (None, None)
 
     def to_datetime(time_ms: int) -> datetime:
@@ -194,11 +194,11 @@ class ScheduleApi(Channel):
                 if isinstance(until, timedelta) and existing.until_ms
                 else schedule
             )
-            if schedule.bare == existing.bare:
+            if schedule.without_progress == existing.without_progress:
                 return _to_plan(existing, self)
             schedule = replace(schedule, paused=existing.paused, last=existing.last)
         if schedule.cron:
-            at_ms = schedule.after(now_ms)
+            at_ms = schedule.next_time_after(now_ms)
             if at_ms is None:
                 raise ParamsInvalid(f"plan {name}: cron={cron!r} is never due before until={until!r}")
             schedule = replace(schedule, at_ms=at_ms)
@@ -243,7 +243,7 @@ class ScheduleApi(Channel):
         """
         schedule = (await self._get_schedule(name))[1]
         if schedule.paused:
-            at_ms = schedule.after(self.time_of_day_ms())
+            at_ms = schedule.next_time_after(self.time_of_day_ms())
             if at_ms is None:
                 await self.remove_plan(name)
             else:
@@ -280,7 +280,7 @@ class ScheduleApi(Channel):
         if not isinstance(answer, ActionResult):
             raise _error_for(answer)
 
-    async def follow_plan(self, order: Order, job: JobId) -> None:
+    async def follow_plan(self, order: RuntimeSchedule, job: JobId) -> None:
         """Enqueue the due job of a schedule, and store the schedule's next state. For internal use by `runPlan`.
 
         Args:
@@ -293,7 +293,7 @@ class ScheduleApi(Channel):
         now_ms = self.time_of_day_ms()
         if order.at_ms > now_ms:
             raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=order.at_ms - now_ms))
-        time_ms, last = order.latest(now_ms), order.last
+        time_ms, last = order.latest_due_time(now_ms), order.last
         should_run = not (last and await self._is_unfinished(last))
         if not should_run:
             LOG.warning(
@@ -309,7 +309,7 @@ class ScheduleApi(Channel):
             except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
                 period_s = order.every_ms / 1000 or RETRY_MAX_S
                 raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error
-        successor = order.next(time_ms, last, should_run)
+        successor = order.successor(time_ms, last, should_run)
         if successor is not None:
             await self._store_schedule(successor, job)
 
@@ -328,13 +328,13 @@ class ScheduleApi(Channel):
         if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
             raise TaskNotFound(f"no task {task!r} in the cluster")
 
-    async def _get_schedule(self, name: str) -> tuple[JobId, Order]:
+    async def _get_schedule(self, name: str) -> tuple[JobId, RuntimeSchedule]:
         found = await self._find_schedule(name)
         if found is None:
             raise JobNotFound(f"there is no runtime schedule named {name!r}")
         return found
 
-    async def _find_schedule(self, name: str) -> tuple[JobId, Order] | None:
+    async def _find_schedule(self, name: str) -> tuple[JobId, RuntimeSchedule] | None:
         """Return the job id and state of a schedule, or None. If its job is running, wait briefly for the successor."""
         found: list[JobInfo] = []
         waiting: list[JobInfo] = []
@@ -351,7 +351,7 @@ class ScheduleApi(Channel):
         schedule = _decode_schedule(info)
         return None if schedule is None else (info.job, schedule)
 
-    async def _store_schedule(self, schedule: Order, follows: JobId = NO_JOB) -> bool:
+    async def _store_schedule(self, schedule: RuntimeSchedule, follows: JobId = NO_JOB) -> bool:
         """Store a schedule, replacing any with the same name.
 
         Returns:
@@ -374,7 +374,7 @@ class ScheduleApi(Channel):
 
 def _parse_schedule(
     name: object, task: str, params: dict[str, Any], cron: object, tz: object, frequency: object, times: object
-) -> Order:
+) -> RuntimeSchedule:
     """Validate the arguments of `plan`, and return the schedule without its timestamps.
 
     Raises:
@@ -396,12 +396,16 @@ def _parse_schedule(
             raise ValueError("expected an integer of at least 1, or None for no maximum")
     except ValueError as error:
         raise ParamsInvalid(f"plan {name}: {field_name}={value!r}: {error}") from None
-    return Order(checked_name, task, params, f"{fields} {zone}" if fields else "", every_ms, times=times or 0)
+    return RuntimeSchedule(checked_name, task, params, f"{fields} {zone}" if fields else "", every_ms, times=times or 0)
 
 
-def _decode_schedule(info: JobInfo) -> Order | None:
+def _decode_schedule(info: JobInfo) -> RuntimeSchedule | None:
     params: Any = decode(info.params)
-    return Order.of(cast("dict[str, Any]", params)) if isinstance(params, dict) and "order" in params else None
+    return (
+        RuntimeSchedule.from_params(cast("dict[str, Any]", params))
+        if isinstance(params, dict) and "order" in params
+        else None
+    )
 
 
 def _error_for(answer: object) -> Exception:

@@ -29,7 +29,7 @@ from .errors import Signal
 from .runtime.cron import split_zone
 from .runtime.execution.handlers import RUNNING, Context, RunningJob, current, decode_params
 from .tasks.middleware import EnqueueContext, Middleware
-from .tasks.plans import Order
+from .tasks.plans import RuntimeSchedule
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
 from .views.redaction import Veil
 
@@ -274,13 +274,13 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
         _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 
-def _running_schedule() -> Order | None:
+def _running_schedule() -> RuntimeSchedule | None:
     """Return the runtime schedule that is enqueueing its job in this context, if any."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
     params = decode_params(running.run.params)
-    return Order.of(params) if isinstance(params, dict) else None
+    return RuntimeSchedule.from_params(params) if isinstance(params, dict) else None
 
 
 def _monitor_of(job: Context) -> dict[str, object] | None:

@@ -31,8 +31,8 @@ from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.handlers import RUNNING
-from .tasks.middleware import Around, around_enqueues
-from .tasks.options import instant_ms, span_ms
+from .tasks.middleware import MiddlewareLike, enqueue_middleware
+from .tasks.options import duration_ms, timestamp_ms
 from .tasks.task import Task
 from .views.events import JobEvent
 from .views.models import JobView
@@ -87,10 +87,10 @@ class TestNode(Node):
         name: str = "test",
         workers: int | None = None,
         now: datetime | None = None,
-        middleware: Iterable[Around] = (),
+        middleware: Iterable[MiddlewareLike] = (),
         inline: bool = False,
     ) -> None:
-        self._start_at_ms = None if now is None else instant_ms(now)
+        self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
         super().__init__(
             tasks,
@@ -128,7 +128,7 @@ class TestNode(Node):
     def learn(self, other: Node) -> None:
         """Add the tasks and middleware of another node to this one. Tasks that this node already has are kept."""
         self._middleware = (*self._middleware, *other._middleware)
-        self.around = around_enqueues(self._middleware)
+        self.around = enqueue_middleware(self._middleware)
         own = self.tasks
         self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
 
@@ -179,7 +179,7 @@ class TestNode(Node):
         driver = self._running()
         if not driver.is_on_loop:
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
-        until_ms = deadline_after(driver.clock.now_ms(), span_ms(seconds))
+        until_ms = deadline_after(driver.clock.now_ms(), duration_ms(seconds))
         events = self.events(EVENTS_MAX_COUNT)
         while (next_ms := await self._wait_until_idle(driver, timeout)) <= until_ms:
             driver.skip(max(0, next_ms - driver.clock.now_ms()))

@@ -297,7 +297,7 @@ async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
     with pytest.raises(TypeError, match=r"flow\.map"):
         list(first)
     with pytest.raises(zhero.ParamsInvalid, match="has no steps"):
-        zhero.Flow("empty")._call(TestNode([]))
+        zhero.Flow("empty")._build_enqueue(TestNode([]))
     async with TestNode(TASKS) as node:
         second = flow.add(upper, first)
         flow.then(second, first)

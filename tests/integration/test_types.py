@@ -20,7 +20,7 @@ import pytest
 
 import zhero
 from zhero.core.schema.values import format_job_id
-from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_typed
+from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_from_shell
 
 PATIENCE_S = 30
 
@@ -234,7 +234,7 @@ async def deploy(version: str, count: int, at: date | None = None, tags: list[st
 async def test_command_line_arguments_are_parsed_by_annotation() -> None:
     texts = {"version": "2", "count": "3", "at": "2026-01-02", "tags": '["a"]'}
     async with zhero.Node(tasks=[deploy], cluster="typed"), zhero.Client("typed") as client:
-        job = await enqueue_typed(client, "deploy", {}, texts, NO_OPTIONS)
+        job = await enqueue_from_shell(client, "deploy", {}, texts, NO_OPTIONS)
         assert await job.result(PATIENCE_S) == repr(("2", 3, date(2026, 1, 2), ["a"]))
         with pytest.raises(zhero.ParamsInvalid, match="deploy: argument 'count': 'three' cannot be parsed as int"):
-            await enqueue_typed(client, "deploy", {}, {**texts, "count": "three"}, NO_OPTIONS)
+            await enqueue_from_shell(client, "deploy", {}, {**texts, "count": "three"}, NO_OPTIONS)

@@ -18,7 +18,7 @@ from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost,
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
-from ..tasks.job import NO_OPTIONS, enqueue_typed
+from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.models import ClusterView, JobView, JobViews
 from ..views.outcomes import Outcomes
 from ..views.redaction import text_of
@@ -46,8 +46,8 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
-    options = NO_OPTIONS.given(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
-    job = await enqueue_typed(client, args.name, args.json, dict(args.params), options)
+    options = NO_OPTIONS.updated(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
+    job = await enqueue_from_shell(client, args.name, args.json, dict(args.params), options)
     if job.existed:
         print_notice("this is a duplicate of an existing unique job, so that job is used")
     if not args.wait:

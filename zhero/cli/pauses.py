@@ -5,14 +5,14 @@ from __future__ import annotations
 import argparse
 
 from ..client import Client
-from ..tasks.typed import guessed
+from ..tasks.typed import guess_value
 from ..views.pauses import PauseView
 from .output import format_time, print_notice
 
 
 async def pause(client: Client, args: argparse.Namespace) -> bool:
     texts = dict(args.params)
-    where = {name: guessed(text) for name, text in texts.items()}
+    where = {name: guess_value(text) for name, text in texts.items()}
     for_ms = args.for_s and max(1, round(args.for_s * 1000))
     silent = await client.pause_typed(args.name, where, texts, for_ms=for_ms or 0)
     if silent:
@@ -22,7 +22,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
 
 async def resume(client: Client, args: argparse.Namespace) -> bool:
     texts = dict(args.params)
-    where = {name: guessed(text) for name, text in texts.items()}
+    where = {name: guess_value(text) for name, text in texts.items()}
     if await client.pause_typed(args.name, where, texts, lifted=True) is not None:
         return True
     print_notice(f"{args.name} has no such pause: `zhero status` lists the active pauses")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ..client import Client
 from ..planning import Plan
 from ..runtime.cron import describe
-from ..tasks.typed import guessed
+from ..tasks.typed import guess_value
 from .output import format_duration, format_time, print_notice, show_table
 
 
@@ -26,7 +26,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
     schedule = await client.plan(
         args.name,
         args.task,
-        {name: guessed(text) for name, text in args.params},
+        {name: guess_value(text) for name, text in args.params},
         cron=args.cron,
         tz=args.tz,
         frequency=round((args.every_s or 0) * 1000),

@@ -15,7 +15,7 @@ from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, 
 from ..hub import Hub
 from ..logger import LOG
 from ..settings.process_kind import is_test
-from ..tasks.job import JobOptions, encode_params, enqueue_all, refuse_on_a_loop
+from ..tasks.job import JobOptions, encode_params, enqueue_all, require_no_event_loop
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
@@ -225,7 +225,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             ZheroError: The cluster refused the job or cannot be reached. After a commit, this is only logged.
             ImproperlyConfigured: `enqueue_on_commit` names no database.
         """
-        refuse_on_a_loop("enqueue()", "`await task.aenqueue(...)` here")
+        require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
         if problem := self._database_problem():
             raise ImproperlyConfigured(problem)
         is_deferred = self._database is not None and connections[self._database].in_atomic_block
@@ -271,7 +271,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         )
         params = backend_task.params_for(call, prefer_wrapped=False)
         hub = self._process.hub()
-        with backend_task.hiding(params):
+        with backend_task.redacting_errors(params):
             encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
         priority = int(task.priority) if task.priority or backend_task.origin.priority else None
         options: JobOptions = backend_task.options(run_at=run_after, priority=priority).job_options

@@ -17,7 +17,7 @@ from inspect import Parameter
 from typing import Any
 
 from ..errors import ParamsInvalid
-from ..tasks.functions import form_of
+from ..tasks.functions import parameters_of
 from ..tasks.middleware import EnqueueContext, Middleware
 from ..views.redaction import HIDDEN, veiled
 
@@ -76,7 +76,7 @@ class Arguments:
     def __init__(self, task: Any) -> None:
         function: Callable[..., Any] = task.func
         self._task = task
-        self.parameters = form_of(function).parameters[1 if task.takes_context else 0 :]
+        self.parameters = parameters_of(function).parameters[1 if task.takes_context else 0 :]
         self._positional = [
             parameter
             for parameter in self.parameters

@@ -19,8 +19,8 @@ from ..runtime.execution.handlers import Handler
 from ..tasks import options as task_options
 from ..tasks.function_task import FunctionTask
 from ..tasks.functions import is_coroutine_function
-from ..tasks.middleware import Around
-from ..tasks.options import Definition
+from ..tasks.middleware import MiddlewareLike
+from ..tasks.options import TaskDefinition
 from ..tasks.signature import Signature
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
@@ -69,15 +69,15 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         cast("Any", run).__signature__ = _named_signature(arguments.parameters, scope_of(origin.func))
         super().__init__(run, _fields(origin, options, arguments.parameters), f"task {origin.module_path}")
 
-    def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
-        super()._set_up(definition, function, home, place)
+    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
+        super()._set_up(definition, function, declaration, label)
         self._signature = _WrappedFormSignature(function)
         self._signature.adapter.sensitive = definition.spec.sensitive
         self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
         code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
         self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
 
-    def handler(self, api: Any, middleware: Sequence[Around] = ()) -> Handler:
+    def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
         """Return the handler. An async task runs in a thread too, but `run_task` cancels it when it must stop."""
         return replace(super().handler(api, middleware), polls_stop=is_coroutine_function(self.origin.func))
 
@@ -141,7 +141,7 @@ def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
 def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]) -> dict[str, Any]:
     path = origin.module_path
     try:
-        fields = task_options.respelt(options, task_options.NAMES, "option")
+        fields = task_options.normalize_names(options, task_options.NAMES, "option")
     except ValueError as error:
         raise TaskInvalid(f"task {path}: {error}") from None
     if fields.get("name", path) != path:

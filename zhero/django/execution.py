@@ -15,7 +15,7 @@ from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.handlers import RUNNING, Context, current
 from ..tasks.functions import is_coroutine_function
-from ..tasks.options import Definition
+from ..tasks.options import TaskDefinition
 from ..views.redaction import Veil
 from .announcement import wait_until_announced
 from .calls import Arguments, Call
@@ -36,7 +36,7 @@ STOP_POLL_S = 0.05
 
 
 def run_task(
-    task: Any, arguments: Arguments, definition: Definition, params: Mapping[str, Any], sender: type
+    task: Any, arguments: Arguments, definition: TaskDefinition, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:
     """Run the current job in this thread, and return its record."""
     job, running, sensitive = current(), RUNNING.get(), definition.spec.sensitive
@@ -80,7 +80,7 @@ def run_task(
         raise failed
 
 
-def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
+def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any:
     # normalize_json copies: the task may modify its arguments, and the record reports them as they were enqueued.
     args, kwargs = normalize_json(call.args), normalize_json(call.kwargs)
     if task.takes_context:
@@ -115,13 +115,13 @@ def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
     return async_to_sync(run_until_stopped)()
 
 
-def _stop_error(definition: Definition) -> Exception:
+def _stop_error(definition: TaskDefinition) -> Exception:
     if RUNNING.get().stop is RunStatus.TIMED_OUT:
         return JobTimedOut(f"timed out after {(definition.timeout_ms or 0) / 1000:g} s")
     return JobCancelled("the job was cancelled")
 
 
-def _fail(result: Any, error: BaseException, redactor: Veil, definition: Definition) -> None:
+def _fail(result: Any, error: BaseException, redactor: Veil, definition: TaskDefinition) -> None:
     if RUNNING.get().stop is RunStatus.TIMED_OUT and not isinstance(error, JobTimedOut):
         error = _stop_error(definition)
     text = redactor.over("".join(traceback.format_exception(error)))

@@ -20,9 +20,9 @@ from . import options
 from .function_task import FunctionTask, MethodTask
 from .functions import is_method
 from .limits import Limit
-from .middleware import Around
+from .middleware import MiddlewareLike
 from .options import Delivery, Executor
-from .redefinition import replace_older
+from .redefinition import replace_redefined_task
 from .task import Async, Task
 from .unique import Unique
 
@@ -30,7 +30,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 C_co = TypeVar("C_co", covariant=True)
 
-ORIGIN_FIELDS = ("name", "description", "scope", "frequency", "run")
+DICT_FORM_FIELDS = ("name", "description", "scope", "frequency", "run")
 """The required fields of a task that is defined as a dict or a plain object."""
 
 
@@ -40,7 +40,7 @@ class ParamsFunction(Protocol[C_co]):
     def __call__(self, params: dict[str, Any]) -> C_co: ...
 
 
-class OriginFunction(Protocol[C_co]):
+class ApiParamsFunction(Protocol[C_co]):
     """A function that takes the node, and then all arguments as one dict."""
 
     def __call__(self, api: Never, params: dict[str, Any]) -> C_co: ...
@@ -87,49 +87,49 @@ class TaskOptions(TypedDict, total=False):
     result_ttl: float | timedelta
     reenqueue_on_error: bool
     sensitive: Collection[str]
-    middleware: Iterable[Around]
+    middleware: Iterable[MiddlewareLike]
     version: int
     unique: bool | str | Collection[str] | Unique | None
 
 
-class _Options:
+class _DecoratorBase:
     """The base of the decorator objects. It holds the options collected so far."""
 
-    def __init__(self, given: Mapping[str, Any]) -> None:
-        self._given = given
+    def __init__(self, task_options: Mapping[str, Any]) -> None:
+        self._options = task_options
 
-    def _decorate(self, given: object) -> FunctionTask[..., ..., Any, Any]:
-        is_of_class = isinstance(given, classmethod)
-        function = cast("Any", given)
+    def _decorate(self, target: object) -> FunctionTask[..., ..., Any, Any]:
+        is_classmethod = isinstance(target, classmethod)
+        function = cast("Any", target)
         if isinstance(function, type):
             raise TaskInvalid(
                 f"class {function.__qualname__}: @zhero.task cannot decorate a class; subclass zhero.Task"
             )
         if isinstance(function, Task):
             raise TaskInvalid(f"task {function.name}: already a task; apply @zhero.task only once")
-        if isinstance(given, staticmethod):
+        if isinstance(target, staticmethod):
             function = function.__func__
-        if not callable(function) and not is_of_class:
+        if not callable(function) and not is_classmethod:
             raise TaskInvalid(f"zhero.task decorates a function, not {function!r}; pass options as keyword arguments")
-        named = getattr(function, "__name__", "<function>")
-        place = f"task {self._given.get('name', named)}"
-        fields = _respelt(self._given, options.NAMES, place)
-        if "<" not in named:
-            fields.setdefault("name", named)
-        if is_of_class or is_method(function):
-            return MethodTask(function, fields, place)
-        made: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, place)
-        replace_older(made, function)
-        return made
+        function_name = getattr(function, "__name__", "<function>")
+        label = f"task {self._options.get('name', function_name)}"
+        fields = _normalize_names(self._options, options.NAMES, label)
+        if "<" not in function_name:
+            fields.setdefault("name", function_name)
+        if is_classmethod or is_method(function):
+            return MethodTask(function, fields, label)
+        new_task: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, label)
+        replace_redefined_task(new_task, function)
+        return new_task
 
 
-class TaskDecoratorOnAll(_Options):
+class BroadcastTaskDecorator(_DecoratorBase):
     """The type of `zhero.task(scope="all", ...)`, whose tasks have an `Outcomes` as their result."""
 
     @overload
-    def __call__(self, function: OriginFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], Outcomes[R]]: ...
+    def __call__(self, function: ApiParamsFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], Outcomes[R]]: ...
     @overload
-    def __call__(self, function: OriginFunction[R], /) -> FunctionTask[..., ..., R, Outcomes[R]]: ...
+    def __call__(self, function: ApiParamsFunction[R], /) -> FunctionTask[..., ..., R, Outcomes[R]]: ...
     @overload
     def __call__(self, function: ParamsFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], Outcomes[R]]: ...
     @overload
@@ -154,7 +154,7 @@ class TaskDecoratorOnAll(_Options):
         return self._decorate(function)
 
 
-class TaskDecorator(_Options):
+class TaskDecorator(_DecoratorBase):
     """Turn a function into a task. The function can still be called directly.
 
     Use the decorator with or without options. `zhero.Task` documents the options. The task's name defaults to the
@@ -174,9 +174,9 @@ class TaskDecorator(_Options):
     """
 
     @overload
-    def __call__(self, function: OriginFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], R]: ...
+    def __call__(self, function: ApiParamsFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], R]: ...
     @overload
-    def __call__(self, function: OriginFunction[R], /) -> FunctionTask[..., ..., R, R]: ...
+    def __call__(self, function: ApiParamsFunction[R], /) -> FunctionTask[..., ..., R, R]: ...
     @overload
     def __call__(self, function: ParamsFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], R]: ...
     @overload
@@ -194,7 +194,7 @@ class TaskDecorator(_Options):
     @overload
     def __call__(self, function: Callable[P, R], /) -> FunctionTask[P, P, R, R]: ...
     @overload
-    def __call__(self, *, scope: Literal["all"], **given: Unpack[TaskOptions]) -> TaskDecoratorOnAll: ...
+    def __call__(self, *, scope: Literal["all"], **given: Unpack[TaskOptions]) -> BroadcastTaskDecorator: ...
     @overload
     def __call__(self, *, scope: Literal["any"] = "any", **given: Unpack[TaskOptions]) -> TaskDecorator: ...
     def __call__(self, *function: Any, **given: Any) -> Any:
@@ -202,7 +202,7 @@ class TaskDecorator(_Options):
             return self._decorate(function[0])
         if function:
             raise TaskInvalid("zhero.task takes either a function or keyword options, not both")
-        return TaskDecorator({**self._given, **given})
+        return TaskDecorator({**self._options, **given})
 
 
 task = TaskDecorator({})
@@ -227,16 +227,16 @@ def task_from(definition: object) -> Task:
         return definition
     if isinstance(definition, type):
         if issubclass(definition, Task):
-            return _made(definition)
+            return _instantiate(definition)
         raise TaskInvalid(f"class {definition.__qualname__}: a task class must subclass zhero.Task")
     if isinstance(definition, Mapping):
         return _from_fields(cast("Mapping[str, Any]", definition))
     if callable(definition) and not hasattr(definition, "run"):
         raise TaskInvalid(f"{definition!r} is not a task; decorate it with @zhero.task")
-    return _from_fields(_fields_of(definition))
+    return _from_fields(_read_attributes(definition))
 
 
-def _made(definition: type[Task]) -> Task:
+def _instantiate(definition: type[Task]) -> Task:
     try:
         return definition()
     except TypeError as error:  # the class's own __init__ requires arguments
@@ -245,34 +245,36 @@ def _made(definition: type[Task]) -> Task:
         ) from error
 
 
-def _from_fields(given: Mapping[str, Any]) -> Task:
-    place = f"task {given.get('name', '<nameless>')}"
-    fields = _respelt(given, (*options.NAMES, "run"), place)
-    missing = next((field for field in ORIGIN_FIELDS if field not in fields), None)
+def _from_fields(raw_fields: Mapping[str, Any]) -> Task:
+    label = f"task {raw_fields.get('name', '<nameless>')}"
+    fields = _normalize_names(raw_fields, (*options.NAMES, "run"), label)
+    missing = next((field for field in DICT_FORM_FIELDS if field not in fields), None)
     if missing is not None:
-        raise TaskInvalid(f"{place}: {missing} is missing")
+        raise TaskInvalid(f"{label}: {missing} is missing")
     function = fields.pop("run")
     if not callable(function):
-        raise TaskInvalid(f"{place}: run={function!r}: expected a function")
-    made: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, place)
-    return made
+        raise TaskInvalid(f"{label}: run={function!r}: expected a function")
+    new_task: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, label)
+    return new_task
 
 
-def _fields_of(definition: object) -> dict[str, Any]:
+def _read_attributes(definition: object) -> dict[str, Any]:
     """Return the task options among an object's attributes. Ignore others, unless they look like typos of options."""
     fields: dict[str, Any] = {}
-    for word in dir(definition):
-        if word.startswith("_"):
+    for attribute in dir(definition):
+        if attribute.startswith("_"):
             continue
-        if word == "run" or options.plain_spelling(word) in options.NAMES:
-            fields[word] = getattr(definition, word)
-        elif (meant := options.misspelt(word)) is not None and not callable(getattr(definition, word)):
-            raise TaskInvalid(f"{definition!r}: unknown option {word}; did you mean {meant}?")
+        if attribute == "run" or options.canonical_name(attribute) in options.NAMES:
+            fields[attribute] = getattr(definition, attribute)
+        elif (suggestion := options.suggest_option(attribute)) is not None and not callable(
+            getattr(definition, attribute)
+        ):
+            raise TaskInvalid(f"{definition!r}: unknown option {attribute}; did you mean {suggestion}?")
     return fields
 
 
-def _respelt(given: Mapping[str, Any], known: tuple[str, ...], place: str) -> dict[str, Any]:
+def _normalize_names(raw_fields: Mapping[str, Any], known: tuple[str, ...], label: str) -> dict[str, Any]:
     try:
-        return options.respelt(given, known, "option")
+        return options.normalize_names(raw_fields, known, "option")
     except ValueError as error:
-        raise TaskInvalid(f"{place}: {error}") from None
+        raise TaskInvalid(f"{label}: {error}") from None

@@ -13,18 +13,18 @@ from typing import Any
 from ..core.schema.values import Status
 from ..errors import Signal
 from ..runtime.execution.handlers import NonRetryable
-from .options import Definition
+from .options import TaskDefinition
 
 Call = Callable[[dict[str, Any]], Any]
 
 
-def judged(call: Call, definition: Definition) -> Call:
+def with_retry_policy(call: Call, definition: TaskDefinition) -> Call:
     """Wrap `call` so that it raises `NonRetryable` for exceptions after which the job must not be retried."""
     retry_on, discard_on = definition.retry_on, definition.discard_on
     if retry_on is None and not discard_on:
         return call
 
-    def judge(error: Exception) -> BaseException:
+    def classify(error: Exception) -> BaseException:
         # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
         if isinstance(error, Signal):
             return error
@@ -32,17 +32,17 @@ def judged(call: Call, definition: Definition) -> Call:
             return NonRetryable(error, Status.DISCARDED)
         return error if retry_on is None or isinstance(error, retry_on) else NonRetryable(error, Status.FAILED)
 
-    async def awaited(made: Awaitable[Any]) -> Any:
+    async def await_result(result: Awaitable[Any]) -> Any:
         try:
-            return await made
+            return await result
         except Exception as error:
-            raise judge(error) from error.__cause__
+            raise classify(error) from error.__cause__
 
     def run(params: dict[str, Any]) -> Any:
         try:
-            made = call(params)
+            result = call(params)
         except Exception as error:
-            raise judge(error) from error.__cause__
-        return awaited(made) if inspect.isawaitable(made) else made
+            raise classify(error) from error.__cause__
+        return await_result(result) if inspect.isawaitable(result) else result
 
     return run

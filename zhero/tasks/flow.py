@@ -22,9 +22,9 @@ from ..core.schema.values import NO_JOB, WORKFLOW_TASK, StepInput, StepSpec, key
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
 from .function_task import FunctionTask
-from .job import NO_OPTIONS, Channel, Job, ask_to_enqueue, encode_params
-from .middleware import enqueuing
-from .task import Async, Runs, Task, internals, node_for
+from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
+from .middleware import run_enqueue_hooks
+from .task import Async, HasRun, Task, default_node, internals
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -65,7 +65,7 @@ class FlowStep:
 
 
 @dataclass(slots=True)
-class _Made:
+class _StepDraft:
     """A step that has been added to a workflow but not yet encoded.
 
     Attributes:
@@ -80,9 +80,9 @@ class _Made:
     """
 
     task: str
-    found: Task | None
+    local_task: Task | None
     params: Mapping[str, Any]
-    given: dict[str, tuple[list[int], bool]]
+    inputs: dict[str, tuple[list[int], bool]]
     after: set[int]
     each: str
     always: bool
@@ -117,8 +117,8 @@ class Flow:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
-        self._options = NO_OPTIONS.given(id=id)
-        self._steps: list[_Made] = []
+        self._options = NO_OPTIONS.updated(id=id)
+        self._steps: list[_StepDraft] = []
         self._hub: Channel | None = None
 
     def __repr__(self) -> str:
@@ -126,10 +126,10 @@ class Flow:
 
     def on(self, node: Channel) -> Self:
         """Return a copy of the workflow that is enqueued through the given node or client. Both share their steps."""
-        twin = object.__new__(type(self))
-        twin.__dict__.update(self.__dict__)
-        twin._hub = node
-        return twin
+        clone = object.__new__(type(self))
+        clone.__dict__.update(self.__dict__)
+        clone._hub = node
+        return clone
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
@@ -144,9 +144,9 @@ class Flow:
     @overload
     def add(self, task: FunctionTask[Q, P, Any, R], *args: Any, run_on: RunOn, **kwargs: Any) -> R: ...
     @overload
-    def add(self, task: Runs[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def add(self, task: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def add(self, task: Runs[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def add(self, task: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
     def add(self, task: str, **kwargs: Any) -> Any: ...
     def add(self, task: Any, *args: Any, **kwargs: Any) -> Any:
@@ -198,14 +198,14 @@ class Flow:
             ParamsInvalid: There is not exactly one list, or the arguments do not match the task.
         """
         name = task if isinstance(task, str) else task.name
-        results = {key: value for key, value in kwargs.items() if _results(value)}
+        results = {key: value for key, value in kwargs.items() if _steps_in(value)}
         if len(items) == 1 and not isinstance(task, str):
             each = internals(task).first_param()
         elif not items and len(results) == 1:
             (each,) = results
         else:
             raise ParamsInvalid(f"task {name}: flow.map takes exactly one list, and runs a job for each element")
-        if items and not _results(items[0]):
+        if items and not _steps_in(items[0]):
             raise ParamsInvalid(
                 f"task {name}: flow.map takes a value returned by flow.add; for an existing list, write "
                 f"[flow.add({name}, item) for item in items], which other steps receive as a list of results"
@@ -222,9 +222,9 @@ class Flow:
         Raises:
             ParamsInvalid: An argument is not a step of this workflow.
         """
-        self._steps[self._place_of(second)].after.add(self._place_of(first))
+        self._steps[self._index_of(second)].after.add(self._index_of(first))
 
-    def _place_of(self, step: object) -> int:
+    def _index_of(self, step: object) -> int:
         if not isinstance(step, FlowStep) or step.flow._steps is not self._steps:
             raise ParamsInvalid(f"{step!r} is not a step of {self!r}: pass a value returned by its add() or map()")
         return step.place
@@ -244,24 +244,26 @@ class Flow:
         if run_on not in ("succeeded", "ended"):
             raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded" or "ended"')
         if retries is not None:
-            retries = options.read("retries", retries, f"step {name} of {self!r}")
+            retries = options.parse_option("retries", retries, f"step {name} of {self!r}")
         if isinstance(task, str):
             if args:
                 raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
-            given = {key: found for key, value in kwargs.items() if (found := _results(value))}
-            params: Mapping[str, Any] = {key: value for key, value in kwargs.items() if key not in given}
+            inputs = {key: dependency for key, value in kwargs.items() if (dependency := _steps_in(value))}
+            params: Mapping[str, Any] = {key: value for key, value in kwargs.items() if key not in inputs}
         else:
             bound = internals(task).bound_params(args, kwargs)
-            given = {key: found for key, value in bound.items() if (found := _results(value))}
-            params = internals(task).sent_params({key: value for key, value in bound.items() if key not in given})
+            inputs = {key: dependency for key, value in bound.items() if (dependency := _steps_in(value))}
+            params = internals(task).sent_params({key: value for key, value in bound.items() if key not in inputs})
             _check_options(task)
-        strange = next((it for steps, _ in given.values() for it in steps if it.flow._steps is not self._steps), None)
-        if strange is not None:
-            raise ParamsInvalid(f"task {name}: {strange!r} belongs to another flow")
-        places = {key: ([it.place for it in steps], is_list) for key, (steps, is_list) in given.items()}
-        needs = {place for steps, _ in places.values() for place in steps}
-        known = None if isinstance(task, str) else task
-        self._steps.append(_Made(name, known, params, places, needs, each, run_on == "ended", retries))
+        foreign_step = next(
+            (step for steps, _ in inputs.values() for step in steps if step.flow._steps is not self._steps), None
+        )
+        if foreign_step is not None:
+            raise ParamsInvalid(f"task {name}: {foreign_step!r} belongs to another flow")
+        input_indexes = {key: ([step.place for step in steps], is_list) for key, (steps, is_list) in inputs.items()}
+        needs = {index for steps, _ in input_indexes.values() for index in steps}
+        local_task = None if isinstance(task, str) else task
+        self._steps.append(_StepDraft(name, local_task, params, input_indexes, needs, each, run_on == "ended", retries))
         return FlowStep(self, len(self._steps) - 1, name)
 
     # --- enqueue --------------------------------------------------------------------------------------------------
@@ -279,9 +281,9 @@ class Flow:
             TaskNotFound: No node has the task of a step.
             ZheroError: Any other error that `Task.enqueue` raises.
         """
-        node = self._hub or node_for(repr(self), "flow.on(node).enqueue()")
-        call = self._call(node)
-        return self._typed(Job.accepted(node, call, await ask_to_enqueue(node, call)))
+        node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
+        call = self._build_enqueue(node)
+        return self._attach_result_loader(Job.accepted(node, call, await send_enqueue(node, call)))
 
     def enqueue_soon(self) -> Job[Any]:
         """Enqueue the workflow without waiting for the cluster to accept it. Safe to call from any thread.
@@ -289,32 +291,32 @@ class Flow:
         Returns:
             A handle to the job that represents the workflow. Its `wait_accepted` raises any later refusal.
         """
-        node = self._hub or node_for(repr(self), "flow.on(node).enqueue()")
-        call = self._call(node)
-        with enqueuing(call, node.around) if node.around else nullcontext():
-            return self._typed(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
+        node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
+        call = self._build_enqueue(node)
+        with run_enqueue_hooks(call, node.around) if node.around else nullcontext():
+            return self._attach_result_loader(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
 
-    def _typed(self, job: Job[Any]) -> Job[Any]:
-        last = self._steps[self._last()]
-        if last.found is not None:
-            internals(last.found).typed([job])
+    def _attach_result_loader(self, job: Job[Any]) -> Job[Any]:
+        last = self._steps[self._result_step_index()]
+        if last.local_task is not None:
+            internals(last.local_task).typed([job])
         load = job.load
         if last.each and load is not None:
             job.load = lambda results: [load(result) for result in results]
         return job
 
-    def _last(self) -> int:
+    def _result_step_index(self) -> int:
         """Return the index of the step whose result is the result of the workflow."""
-        places = [place for place, it in enumerate(self._steps) if not it.always]
-        return places[-1] if places else len(self._steps) - 1
+        indexes = [index for index, step in enumerate(self._steps) if not step.always]
+        return indexes[-1] if indexes else len(self._steps) - 1
 
-    def _call(self, node: Channel) -> Enqueue:
+    def _build_enqueue(self, node: Channel) -> Enqueue:
         if not self._steps:
             raise ParamsInvalid(f"{self!r} has no steps: add one with flow.add(task, ...)")
         if len(self._steps) > STEPS_MAX_COUNT:
             raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, but the maximum is {STEPS_MAX_COUNT}")
-        order = list(self._in_order())
-        number_of = {place: number for number, place in enumerate(order, 1)}
+        order = list(self._topological_order())
+        number_of = {index: number for number, index in enumerate(order, 1)}
         key = self._options.key
         flow = node.take_ids(1)[0] if key is None else keyed_id(WORKFLOW_TASK, key)
         return Enqueue(
@@ -322,74 +324,76 @@ class Flow:
             [(flow, encode_params(node, WORKFLOW_TASK, {"flow": self.name}))],
             keyed=key is not None,
             key=key if key is not None and len(key) <= KEY_MAX_LENGTH else "",
-            steps=[_new(node, self._steps[place], number_of[place], number_of) for place in order],
-            result_step=number_of[self._last()],
+            steps=[_encode_step(node, self._steps[index], number_of[index], number_of) for index in order],
+            result_step=number_of[self._result_step_index()],
         )
 
-    def _in_order(self) -> Iterator[int]:
+    def _topological_order(self) -> Iterator[int]:
         """Yield the step indexes so that each follows its dependencies, and otherwise in the order of addition.
 
         Raises:
             ParamsInvalid: The dependencies form a cycle.
         """
-        needs = [set(it.after) for it in self._steps]
-        needed: dict[int, list[int]] = {}
-        for place, before in enumerate(needs):
-            for it in before:
-                needed.setdefault(it, []).append(place)
-        ready = [place for place, before in enumerate(needs) if not before]
+        needs = [set(item.after) for item in self._steps]
+        dependents: dict[int, list[int]] = {}
+        for index, dependencies in enumerate(needs):
+            for item in dependencies:
+                dependents.setdefault(item, []).append(index)
+        ready = [index for index, dependencies in enumerate(needs) if not dependencies]
         heapify(ready)
-        left = set(range(len(needs)))
+        remaining = set(range(len(needs)))
         while ready:
-            place = heappop(ready)
-            left.remove(place)
-            yield place
-            for waiting in needed.get(place, ()):
-                needs[waiting].remove(place)
-                if not needs[waiting]:
-                    heappush(ready, waiting)
-        if left:
-            names = ", ".join([f"{self._steps[place].task} (step {place + 1})" for place in sorted(left)[:5]])
+            index = heappop(ready)
+            remaining.remove(index)
+            yield index
+            for dependent in dependents.get(index, ()):
+                needs[dependent].remove(index)
+                if not needs[dependent]:
+                    heappush(ready, dependent)
+        if remaining:
+            names = ", ".join([f"{self._steps[index].task} (step {index + 1})" for index in sorted(remaining)[:5]])
             raise ParamsInvalid(f"{self!r}: a dependency cycle blocks these steps: {names}")
 
 
-def _results(value: object) -> tuple[list[FlowStep], bool] | None:
+def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
     """Return the steps that an argument refers to and whether they form a list, or None for a plain value."""
     if isinstance(value, FlowStep):
         return [value], False
     if not isinstance(value, list | tuple):
         return None
-    several = cast("Sequence[object]", value)
-    steps = [it for it in several if isinstance(it, FlowStep)]
-    if steps and len(steps) < len(several):
+    items = cast("Sequence[object]", value)
+    steps = [item for item in items if isinstance(item, FlowStep)]
+    if steps and len(steps) < len(items):
         raise ParamsInvalid(f"{steps[0]!r} is in a list with plain values: a list must hold only steps or only values")
     return (steps, True) if steps else None
 
 
 def _check_options(task: Task) -> None:
     """Raise `ParamsInvalid` if the task has a job option that a workflow step does not support."""
-    given = internals(task).job_options
-    said = {"id": given.key, "run_at": given.run_at_ms, "unique": given.unique}
-    wrong = next((name for name, value in said.items() if value is not None), None)
+    job_options = internals(task).job_options
+    unsupported = {"id": job_options.key, "run_at": job_options.run_at_ms, "unique": job_options.unique}
+    wrong = next((name for name, value in unsupported.items() if value is not None), None)
     if wrong is not None:
         raise ParamsInvalid(f"task {task.name}: a step of a flow does not support the option {wrong}: remove it")
 
 
-def _new(node: Channel, made: _Made, number: int, number_of: Mapping[int, int]) -> NewStep:
-    given = [
-        StepInput(name, tuple([number_of[it] for it in steps]), is_list)
-        for name, (steps, is_list) in made.given.items()
+def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mapping[int, int]) -> NewStep:
+    inputs = [
+        StepInput(name, tuple([number_of[index] for index in steps]), is_list)
+        for name, (steps, is_list) in draft.inputs.items()
     ]
-    its = NO_OPTIONS if made.found is None else internals(made.found).job_options
+    job_options = NO_OPTIONS if draft.local_task is None else internals(draft.local_task).job_options
     step = StepSpec(
         NO_JOB,
         number,
-        tuple(sorted([number_of[it] for it in made.after])),
-        tuple(given),
-        made.each,
-        always=made.always,
-        retries=made.retries,
-        delay_ms=its.run_in_ms or 0,
+        tuple(sorted([number_of[index] for index in draft.after])),
+        tuple(inputs),
+        draft.each,
+        always=draft.always,
+        retries=draft.retries,
+        delay_ms=job_options.run_in_ms or 0,
     )
-    data = encode_params(node, made.task, made.params)
-    return NewStep(made.task, data, step, its.priority, its.announce, its.function, its.definition)
+    data = encode_params(node, draft.task, draft.params)
+    return NewStep(
+        draft.task, data, step, job_options.priority, job_options.announce, job_options.function, job_options.definition
+    )

@@ -17,7 +17,7 @@ from ..errors import ParamsInvalid
 from .task import Task, internals
 
 
-def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
+def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
     """Validate a client's call, and return it with its command-line arguments parsed.
 
     Arguments for a task that this node does not have cannot be checked here, and pass through unchanged.
@@ -26,21 +26,23 @@ def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | 
         ParamsInvalid: The arguments do not match the task.
     """
     task = tasks.get(call.task)
-    for new in call.steps if isinstance(call, Enqueue) else ():
-        its = tasks.get(new.task)
-        if its is not None:
-            given = _table_of(new.params)
-            internals(its).sent_params(given)
-            internals(its).bound_params((), {**given, **{one.name: None for one in new.step.inputs}})
+    for step in call.steps if isinstance(call, Enqueue) else ():
+        step_task = tasks.get(step.task)
+        if step_task is not None:
+            params = _decode_params(step.params)
+            internals(step_task).sent_params(params)
+            internals(step_task).bound_params(
+                (), {**params, **{dependency.name: None for dependency in step.step.inputs}}
+            )
     if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:
         _check_schedules(call, tasks)
-    return _pause(call, task) if isinstance(call, PauseJobs) else _jobs(call, task)
+    return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)
 
 
 def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
     """Refuse sensitive arguments, which a client cannot recognize if it knows the task only by name."""
     for _, encoded in call.jobs:
-        params = _table_of(encoded)
+        params = _decode_params(encoded)
         match params:
             case {"order": {"params_were_stored": True}}:  # an older schedule can still be paused and resumed
                 pass
@@ -50,27 +52,27 @@ def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
                 pass
 
 
-def _pause(call: PauseJobs, task: Task | None) -> PauseJobs:
-    where = _table_of(call.where)
+def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
+    where = _decode_params(call.where)
     if task is None:
         return call
-    meant = internals(task).some_params(internals(task).read_typed(where, call.typed or {}))
-    return replace(call, where=encode({**meant}, "params"), typed=None)
+    arguments = internals(task).some_params(internals(task).read_typed(where, call.typed or {}))
+    return replace(call, where=encode({**arguments}, "params"), typed=None)
 
 
-def _jobs(call: Enqueue, task: Task | None) -> Enqueue:
+def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
     jobs: list[tuple[JobId, bytes]] = []
     for job, encoded in call.jobs:
-        given = _table_of(encoded)
+        params = _decode_params(encoded)
         if task is not None and call.typed is not None:
-            encoded = encode(internals(task).plain_params(internals(task).read_typed(given, call.typed)), "params")
+            encoded = encode(internals(task).plain_params(internals(task).read_typed(params, call.typed)), "params")
         elif task is not None:
-            internals(task).plain_params(given)
+            internals(task).plain_params(params)
         jobs.append((job, encoded))
     return call if call.typed is None else replace(call, jobs=jobs, typed=None)
 
 
-def _table_of(encoded: bytes) -> dict[str, Any]:
+def _decode_params(encoded: bytes) -> dict[str, Any]:
     params = decode(encoded)
     if not isinstance(params, dict):
         raise ParamsInvalid("the arguments must be a mapping of names to values")

@@ -19,9 +19,9 @@ from ..cluster.project import find_project
 from ..core.limits import NAME_MAX_LENGTH
 from ..errors import ConfigError
 
-MAINS = ("__main__", "__mp_main__")
+MAIN_MODULES = ("__main__", "__mp_main__")
 """The names of the main module, in the program itself and in child processes of `multiprocessing`."""
-LOADED = "zhero_tasks_"
+LOADER_PREFIX = "zhero_tasks_"
 """The prefix of the module names that the loader generates for files that have no importable name."""
 
 
@@ -29,8 +29,8 @@ def function_name(function: object) -> str:
     """Return "module:qualified_name" for a function or class."""
     module = getattr(function, "__module__", None) or type(function).__module__
     name = getattr(function, "__qualname__", None) or type(function).__qualname__
-    if module in MAINS or module.startswith(LOADED):
-        module = _name_of(sys.modules.get(module), module)
+    if module in MAIN_MODULES or module.startswith(LOADER_PREFIX):
+        module = _importable_name(sys.modules.get(module), module)
     return f"{module}:{name}"[-NAME_MAX_LENGTH:]
 
 
@@ -51,22 +51,22 @@ def identify_code(function: object) -> tuple[str, str]:
 def _canonical(value: object) -> str:
     """Describe compiled code without its location, and independently of the hash seed."""
     if isinstance(value, CodeType):
-        return f"{value.co_code!r} {value.co_names} {value.co_varnames} {[_canonical(it) for it in value.co_consts]}"
+        return f"{value.co_code!r} {value.co_names} {value.co_varnames} {[_canonical(constant) for constant in value.co_consts]}"
     if isinstance(value, frozenset):
         return str(sorted(map(repr, cast("frozenset[object]", value))))
     return repr(value)
 
 
-def _name_of(module: ModuleType | None, known_as: str) -> str:
+def _importable_name(module: ModuleType | None, module_name: str) -> str:
     spec = getattr(module, "__spec__", None)
-    if known_as in MAINS and spec is not None:  # `python -m`
+    if module_name in MAIN_MODULES and spec is not None:  # `python -m`
         return str(spec.name).removesuffix(".__main__")
     file = getattr(module, "__file__", None)
     if file is not None:
         return _name_of_file(file)
     options = sys.orig_argv[1:]
     program = options[options.index("-c") + 1 :][:1] if "-c" in options else []
-    return f"-c {blake2b(os.fsencode(program[0]), digest_size=4).hexdigest()}" if program else known_as
+    return f"-c {blake2b(os.fsencode(program[0]), digest_size=4).hexdigest()}" if program else module_name
 
 
 @lru_cache(maxsize=1_000)

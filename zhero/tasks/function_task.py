@@ -32,7 +32,7 @@ from ..errors import TaskInvalid
 from . import options
 from .functions import code_of
 from .job import Job, JobOptions
-from .options import Definition
+from .options import TaskDefinition
 from .signature import Signature
 from .task import Task
 
@@ -42,7 +42,7 @@ C_co = TypeVar("C_co", covariant=True)
 R_co = TypeVar("R_co", covariant=True)
 
 
-class _OfFunction:
+class _FunctionAttribute:
     """A descriptor that reads the attribute of the same name from the wrapped function."""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -64,11 +64,11 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
     """
 
     # `inspect` treats an object with these attributes as a function.
-    __code__ = _OfFunction()
-    __defaults__ = _OfFunction()
-    __kwdefaults__ = _OfFunction()
-    __globals__ = _OfFunction()
-    __closure__ = _OfFunction()
+    __code__ = _FunctionAttribute()
+    __defaults__ = _FunctionAttribute()
+    __kwdefaults__ = _FunctionAttribute()
+    __globals__ = _FunctionAttribute()
+    __closure__ = _FunctionAttribute()
 
     __name__: str
     __qualname__: str
@@ -80,13 +80,13 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         return object.__new__(cls)
 
-    def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], place: str) -> None:
-        definition = options.define(fields, place)
+    def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], label: str) -> None:
+        definition = options.build_definition(fields, label)
         self.__name__ = definition.spec.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
         for field, value in fields.items():
             setattr(self, field, value)
-        self._set_up(definition, function, function, place)
+        self._set_up(definition, function, function, label)
 
     def __call__(self, *args: Q.args, **kwargs: Q.kwargs) -> C_co:
         """Call the function directly, without creating a job."""
@@ -110,7 +110,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
             ParamsInvalid: The arguments do not match the function or cannot be encoded.
             NotBound: The function takes `api`, but no node is running or several are. Choose one with `on`.
         """
-        return cast("C_co", self._inline(*args, **kwargs))
+        return cast("C_co", self._run_inline(*args, **kwargs))
 
     if TYPE_CHECKING:
         # The base class infers these types from `run`, whereas this class has them as type parameters. Type checkers
@@ -119,16 +119,16 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
 
-    def _twin(self) -> Self:
-        twin = super()._twin()
-        twin._original = self if self._original is None else self._original
-        return twin
+    def _clone(self) -> Self:
+        clone = super()._clone()
+        clone._original = self if self._original is None else self._original
+        return clone
 
     @staticmethod
-    def _with_job_options(original: FunctionTask[Q, P, C_co, R_co], given: JobOptions) -> Task:
-        twin = original._twin()
-        twin._job_options = replace(given, around=original.job_options.around)
-        return twin
+    def _with_job_options(original: FunctionTask[Q, P, C_co, R_co], job_options: JobOptions) -> Task:
+        clone = original._clone()
+        clone._job_options = replace(job_options, around=original.job_options.around)
+        return clone
 
 
 class MethodTask(FunctionTask[Q, P, C_co, R_co]):
@@ -138,53 +138,56 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
         function: A function whose first parameter is the object, or a `classmethod`.
     """
 
-    def __init__(self, function: Any, fields: Mapping[str, Any], place: str) -> None:
-        self._is_of_class = isinstance(function, classmethod)
-        self._plain: Callable[..., Any] = function.__func__ if self._is_of_class else function
-        super().__init__(self._plain, fields, place)
+    def __init__(self, function: Any, fields: Mapping[str, Any], label: str) -> None:
+        self._is_classmethod = isinstance(function, classmethod)
+        self._unbound: Callable[..., Any] = function.__func__ if self._is_classmethod else function
+        super().__init__(self._unbound, fields, label)
 
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
     def __get__(self, instance: object, owner: type | None = None) -> FunctionTask[P, P, C_co, R_co]: ...
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        receiver = owner if self._is_of_class else instance
+        receiver = owner if self._is_classmethod else instance
         if receiver is None:
             return self
         task = cast("FunctionTask[P, P, C_co, R_co]", object.__new__(FunctionTask))
         task.__dict__.update(self.__dict__)
-        task.__dict__.update(_signature=self._signature_of_object)
-        task._function = task.__wrapped__ = MethodType(self._plain, receiver)
+        task.__dict__.update(_signature=self._bound_signature)
+        task._function = task.__wrapped__ = MethodType(self._unbound, receiver)
         return task
 
-    def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
+    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
         # Bind to an arbitrary object, to obtain the signature of the bound method.
-        super()._set_up(definition, MethodType(function, self), home, place)
+        super()._set_up(definition, MethodType(function, self), declaration, label)
         self._function = function
-        self._signature_of_object, self._signature = self._signature, _NoObject(self.name, function.__qualname__)
+        self._bound_signature, self._signature = (
+            self._signature,
+            _UnboundMethodSignature(self.name, function.__qualname__),
+        )
 
 
-class _NoObject(Signature):
+class _UnboundMethodSignature(Signature):
     """The signature of an unbound method task. Every use raises `TaskInvalid` with instructions."""
 
-    __slots__ = ("_why",)
+    __slots__ = ("_message",)
 
     def __init__(self, task: str, method: str) -> None:
         self.takes_api = self.takes_dict = False
         owner, _, name = method.rpartition(".")
-        self._why = (
+        self._message = (
             f"task {task}: {method} is a method and needs an object: create one, as in `obj = {owner}(...)`, and use "
             f"`obj.{name}`, also in the node's tasks (for a classmethod, put @zhero.task above @classmethod)"
         )
 
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:
-        raise TaskInvalid(self._why)
+        raise TaskInvalid(self._message)
 
     def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> NoReturn:
-        raise TaskInvalid(self._why)
+        raise TaskInvalid(self._message)
 
-    def all_sent(self, task: str, batch: Sequence[Mapping[str, Any]]) -> NoReturn:
-        raise TaskInvalid(self._why)
+    def dump_batch(self, task: str, batch: Sequence[Mapping[str, Any]]) -> NoReturn:
+        raise TaskInvalid(self._message)
 
-    def caller(self, function: Callable[..., Any], api: Any) -> NoReturn:
-        raise TaskInvalid(self._why)
+    def make_caller(self, function: Callable[..., Any], api: Any) -> NoReturn:
+        raise TaskInvalid(self._message)

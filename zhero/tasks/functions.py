@@ -36,7 +36,7 @@ AnyFunction = Callable[..., Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class ParameterList:
     """The parameters that a function accepts, taking its decorators into account.
 
     Attributes:
@@ -48,43 +48,48 @@ class Form:
     by_position: bool = False
 
 
-def form_of(function: AnyFunction) -> Form:
+def parameters_of(function: AnyFunction) -> ParameterList:
     """Return the parameters that a function accepts, taking its decorators into account.
 
     Raises:
         TypeError, ValueError: `inspect` cannot determine the signature.
     """
     if inspect.ismethod(function):
-        form = form_of(function.__func__)
-        return Form(form.parameters[1:] if _takes_positions(form.parameters[:1]) else form.parameters, form.by_position)
+        parameter_list = parameters_of(function.__func__)
+        return ParameterList(
+            parameter_list.parameters[1:]
+            if _starts_positional(parameter_list.parameters[:1])
+            else parameter_list.parameters,
+            parameter_list.by_position,
+        )
     inner = getattr(function, "__wrapped__", None)
     if inner is None or hasattr(function, "__signature__"):
-        return Form(list(inspect.signature(function).parameters.values()))
+        return ParameterList(list(inspect.signature(function).parameters.values()))
     try:
-        own = list(inspect.signature(function, follow_wrapped=False).parameters.values())
+        wrapper_parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
     except ValueError:  # a wrapper written in C, such as that of functools.cache
-        return form_of(inner)
-    if not {it.kind for it in own} & {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}:
-        return Form(own)
-    return _through(own, _Decorator.read(function, inner), form_of(inner))
+        return parameters_of(inner)
+    if not {parameter.kind for parameter in wrapper_parameters} & {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}:
+        return ParameterList(wrapper_parameters)
+    return _apply_decorator(wrapper_parameters, _DecoratorEffect.read(function, inner), parameters_of(inner))
 
 
 def is_coroutine_function(function: AnyFunction) -> bool:
     """Return whether the outermost callable is declared or marked as a coroutine function."""
-    called = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
-    return _is_marked(function) or _is_marked(called)
+    call_method = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
+    return _is_marked(function) or _is_marked(call_method)
 
 
 def wraps_coroutine_function(function: AnyFunction) -> bool:
     """Return whether the function, or any function that it wraps, is a coroutine function."""
-    return any(is_coroutine_function(it) for it in _chain(function))
+    return any(is_coroutine_function(wrapped) for wrapped in _wrapper_chain(function))
 
 
 def is_generator_function(function: AnyFunction) -> bool:
     """Return whether the callable is a generator function or an async generator function."""
-    called = getattr(function, "__call__", None)  # noqa: B004
+    call_method = getattr(function, "__call__", None)  # noqa: B004
     kinds = (inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-    return any(kind(it) for kind in kinds for it in (function, called))
+    return any(kind(candidate) for kind in kinds for candidate in (function, call_method))
 
 
 def summary_of(function: AnyFunction) -> str:
@@ -102,11 +107,11 @@ def code_of(function: AnyFunction) -> AnyFunction:
 
 def is_method(function: AnyFunction) -> bool:
     """Return whether the function is an unbound method: defined in a class, with a receiver as its first parameter."""
-    place = getattr(function, "__qualname__", "").rpartition(".")[0]
-    if not place or place.endswith("<locals>") or inspect.ismethod(function):
+    owner = getattr(function, "__qualname__", "").rpartition(".")[0]
+    if not owner or owner.endswith("<locals>") or inspect.ismethod(function):
         return False
-    first = form_of(function).parameters[:1]
-    return _takes_positions(first) and first[0].name in _RECEIVERS
+    first = parameters_of(function).parameters[:1]
+    return _starts_positional(first) and first[0].name in _RECEIVERS
 
 
 def _without_partial(function: AnyFunction) -> AnyFunction:
@@ -121,17 +126,17 @@ def _is_marked(function: Any) -> bool:
     return inspect.iscoroutinefunction(function)
 
 
-def _chain(function: AnyFunction) -> Iterator[AnyFunction]:
+def _wrapper_chain(function: AnyFunction) -> Iterator[AnyFunction]:
     """Yield the function, then the function that it wraps, and so on."""
     seen: set[int] = set()
-    following: Any = function
-    while following is not None and id(following) not in seen:
-        seen.add(id(following))
-        yield following
-        following = getattr(following, "__wrapped__", None)
+    current: Any = function
+    while current is not None and id(current) not in seen:
+        seen.add(id(current))
+        yield current
+        current = getattr(current, "__wrapped__", None)
 
 
-def _takes_positions(parameters: list[Parameter]) -> bool:
+def _starts_positional(parameters: list[Parameter]) -> bool:
     return bool(parameters) and parameters[0].kind in _POSITIONAL
 
 
@@ -139,7 +144,7 @@ def _takes_positions(parameters: list[Parameter]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _Decorator:
+class _DecoratorEffect:
     """The effect of a decorator on the arguments that it forwards.
 
     Attributes:
@@ -150,14 +155,14 @@ class _Decorator:
         by_position: Whether the decorator reads arguments by position.
     """
 
-    first_count: int = 0
-    fixed: frozenset[str] = frozenset()
-    offered: frozenset[str] = frozenset()
-    taken: frozenset[str] = frozenset()
+    injected_count: int = 0
+    injected: frozenset[str] = frozenset()
+    defaulted: frozenset[str] = frozenset()
+    consumed: frozenset[str] = frozenset()
     by_position: bool = False
 
     @classmethod
-    def read(cls, function: AnyFunction, inner: AnyFunction) -> _Decorator:
+    def read(cls, function: AnyFunction, inner: AnyFunction) -> _DecoratorEffect:
         """Analyze the source code of `function`, a decorator's wrapper around `inner`."""
         holder = code_of(function)
         code = getattr(holder, "__code__", None)
@@ -169,13 +174,15 @@ class _Decorator:
         # interactive code has no source, and a lambda's source may not parse
         except (OSError, SyntaxError, ValueError):
             return cls()
-        found = next((it for it in ast.walk(tree) if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)), None)
+        found = next(
+            (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)), None
+        )
         if found is None:
             return cls()
-        return _Reader(function, holder, inner, found).read()
+        return _WrapperAnalyzer(function, holder, inner, found).read()
 
 
-class _Reader:
+class _WrapperAnalyzer:
     """An analyzer of the syntax tree of a decorator's wrapper function."""
 
     def __init__(
@@ -194,58 +201,76 @@ class _Reader:
         if isinstance(holder, FunctionType):
             self._names = {**inspect.getclosurevars(holder).nonlocals}
 
-    def read(self) -> _Decorator:
-        first_count = 0
-        fixed: set[str] = set()
-        offered: set[str] = set()
-        taken: set[str] = set()
+    def read(self) -> _DecoratorEffect:
+        injected_count = 0
+        injected: set[str] = set()
+        defaulted: set[str] = set()
+        consumed: set[str] = set()
         by_position = False
         for node in ast.walk(self._node):
-            if isinstance(node, ast.Call) and self._is_inner(node.func):
-                starred = next((at for at, it in enumerate(node.args) if isinstance(it, ast.Starred)), 0)
-                first_count = max(first_count, starred)
-                fixed |= {it.arg for it in node.keywords if it.arg is not None}
+            if isinstance(node, ast.Call) and self._is_wrapped_function(node.func):
+                starred = next(
+                    (index for index, argument in enumerate(node.args) if isinstance(argument, ast.Starred)), 0
+                )
+                injected_count = max(injected_count, starred)
+                injected |= {argument.arg for argument in node.keywords if argument.arg is not None}
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
                 if _is_name(node.func.value, self._kwargs):
                     if node.func.attr == "update":
-                        offered |= {it.arg for it in node.keywords if it.arg is not None}
+                        defaulted |= {argument.arg for argument in node.keywords if argument.arg is not None}
                     else:
-                        (offered if node.func.attr == "setdefault" else taken).update(_texts(node.args[:1]))
+                        (defaulted if node.func.attr == "setdefault" else consumed).update(
+                            _string_literals(node.args[:1])
+                        )
             elif isinstance(node, ast.Subscript):
                 if _is_name(node.value, self._kwargs):
-                    (offered if isinstance(node.ctx, ast.Store) else taken).update(_texts([node.slice]))
+                    (defaulted if isinstance(node.ctx, ast.Store) else consumed).update(_string_literals([node.slice]))
                 by_position = by_position or _is_name(node.value, self._args)
-        return _Decorator(first_count, frozenset(fixed), frozenset(offered), frozenset(taken), by_position)
+        return _DecoratorEffect(
+            injected_count, frozenset(injected), frozenset(defaulted), frozenset(consumed), by_position
+        )
 
-    def _is_inner(self, called: ast.expr) -> bool:
-        if isinstance(called, ast.Name):
-            return self._names.get(called.id) is self._inner
+    def _is_wrapped_function(self, callee: ast.expr) -> bool:
+        if isinstance(callee, ast.Name):
+            return self._names.get(callee.id) is self._inner
         # A class-based decorator stores the function in an attribute.
-        return isinstance(called, ast.Attribute) and getattr(self._function, called.attr, None) is self._inner
+        return isinstance(callee, ast.Attribute) and getattr(self._function, callee.attr, None) is self._inner
 
 
 def _is_name(node: ast.expr, name: str) -> bool:
     return isinstance(node, ast.Name) and bool(name) and node.id == name
 
 
-def _texts(nodes: list[ast.expr]) -> set[str]:
-    return {it.value for it in nodes if isinstance(it, ast.Constant) and isinstance(it.value, str)}
+def _string_literals(nodes: list[ast.expr]) -> set[str]:
+    return {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
 
 
-def _through(own: list[Parameter], decorator: _Decorator, inner: Form) -> Form:
+def _apply_decorator(
+    wrapper_parameters: list[Parameter], decorator: _DecoratorEffect, inner: ParameterList
+) -> ParameterList:
     """Return the parameters that callers can pass to a wrapper that forwards its other arguments to `inner`."""
-    kinds = {it.kind for it in own}
-    named = [it for it in own if it.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
-    names = {it.name for it in named}
-    positional = [it for it in inner.parameters if it.kind in _POSITIONAL]
-    gone = {it.name for it in positional[: decorator.first_count]} | decorator.fixed | names
-    passed = [it for it in inner.parameters if it.name not in gone]
+    kinds = {parameter.kind for parameter in wrapper_parameters}
+    named = [
+        parameter
+        for parameter in wrapper_parameters
+        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    ]
+    names = {parameter.name for parameter in named}
+    positional = [parameter for parameter in inner.parameters if parameter.kind in _POSITIONAL]
+    hidden = {parameter.name for parameter in positional[: decorator.injected_count]} | decorator.injected | names
+    passed = [parameter for parameter in inner.parameters if parameter.name not in hidden]
     only_by_position = Parameter.VAR_KEYWORD not in kinds
     if only_by_position:
-        passed = [it for it in passed if it.kind in _POSITIONAL]
-    passed = [it.replace(default=None) if it.name in decorator.offered else it for it in passed]
-    known = names | gone | {it.name for it in passed}
-    taken = [Parameter(it, Parameter.KEYWORD_ONLY, default=None) for it in sorted(decorator.taken - known)]
-    first = [it for it in named if it.kind in _POSITIONAL]
-    rest = [it for it in named if it.kind not in _POSITIONAL]
-    return Form([*first, *passed, *rest, *taken], only_by_position or decorator.by_position or inner.by_position)
+        passed = [parameter for parameter in passed if parameter.kind in _POSITIONAL]
+    passed = [
+        parameter.replace(default=None) if parameter.name in decorator.defaulted else parameter for parameter in passed
+    ]
+    known = names | hidden | {parameter.name for parameter in passed}
+    consumed = [
+        Parameter(parameter, Parameter.KEYWORD_ONLY, default=None) for parameter in sorted(decorator.consumed - known)
+    ]
+    first = [parameter for parameter in named if parameter.kind in _POSITIONAL]
+    rest = [parameter for parameter in named if parameter.kind not in _POSITIONAL]
+    return ParameterList(
+        [*first, *passed, *rest, *consumed], only_by_position or decorator.by_position or inner.by_position
+    )

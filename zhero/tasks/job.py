@@ -43,14 +43,14 @@ from ..views.models import JobView
 from ..views.outcomes import Outcomes, failure_of
 from ..views.refusals import error_of
 from . import options
-from .middleware import Middleware, enqueuing
-from .typed import guessed
+from .middleware import Middleware, run_enqueue_hooks
+from .typed import guess_value
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 BATCH_MAX_COUNT = Limits().batch_max_count
-FOLLOW_S = 0.3
+FOLLOW_POLL_S = 0.3
 """The interval at which `Job.follow` polls the job."""
 
 
@@ -157,9 +157,9 @@ class JobOptions:
     definition: str = ""
 
     @property
-    def of_task(self) -> JobOptions:
+    def task_defaults(self) -> JobOptions:
         """The options that apply to every job of the task, without those set by `Task.options`."""
-        said = (
+        per_job = (
             self.run_in_ms,
             self.run_at_ms,
             self.priority,
@@ -169,11 +169,11 @@ class JobOptions:
             self.job,
             self.unique,
         )
-        if said.count(None) == len(said):
+        if per_job.count(None) == len(per_job):
             return self
         return JobOptions(function=self.function, around=self.around, definition=self.definition)
 
-    def given(
+    def updated(
         self,
         *,
         run_in: float | timedelta | None = None,
@@ -189,17 +189,17 @@ class JobOptions:
         """
         if run_in is None and run_at is None and priority is None and id is None and announce is None:
             return self
-        made = JobOptions(  # `replace` would cost as much as the rest of an enqueue
-            self.run_in_ms if run_in is None else _read("run_in", options.wait_ms, run_in),
-            self.run_at_ms if run_at is None else _read("run_at", options.instant_ms, run_at),
-            self.priority if priority is None else _read("priority", options.priority, priority),
-            self.key if id is None else _read("id", _key, id),
-            self.announce if announce is None else _read("announce", options.flag, announce),
+        result = JobOptions(  # `replace` would cost as much as the rest of an enqueue
+            self.run_in_ms if run_in is None else _parse_option("run_in", options.wait_ms, run_in),
+            self.run_at_ms if run_at is None else _parse_option("run_at", options.timestamp_ms, run_at),
+            self.priority if priority is None else _parse_option("priority", options.priority, priority),
+            self.key if id is None else _parse_option("id", _parse_id, id),
+            self.announce if announce is None else _parse_option("announce", options.flag, announce),
             *(self.function, self.typed, self.job, self.unique, self.around, self.definition),
         )
-        if made.run_in_ms is not None and made.run_at_ms is not None:
+        if result.run_in_ms is not None and result.run_at_ms is not None:
             raise ParamsInvalid("run_in and run_at cannot be combined: pass only one of them")
-        return made
+        return result
 
     def delay_ms(self, wall_ms: float) -> int:
         """Return the delay until the job may start, or 0 if it may start immediately.
@@ -221,14 +221,14 @@ class JobOptions:
 NO_OPTIONS = JobOptions()
 
 
-def _read(field: str, reader: Callable[[object], Any], value: object) -> Any:
+def _parse_option(field: str, parse: Callable[[object], Any], value: object) -> Any:
     try:
-        return reader(value)
+        return parse(value)
     except ValueError as error:
         raise ParamsInvalid(f"{field}={value!r}: {error}") from None
 
 
-def _key(value: object) -> str:
+def _parse_id(value: object) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError("expected a non-empty string")
     try:
@@ -252,7 +252,7 @@ def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> byt
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
     if len(data) > channel.payload_max_bytes:
-        raise _too_large(channel, task, data)
+        raise _too_large_error(channel, task, data)
     return data
 
 
@@ -261,13 +261,13 @@ def _encode_batch(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
         encoded = encode_all(batch, "params")
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
-    most_bytes = channel.payload_max_bytes
-    if max(map(len, encoded), default=0) > most_bytes:
-        raise _too_large(channel, task, next(data for data in encoded if len(data) > most_bytes))
+    max_bytes = channel.payload_max_bytes
+    if max(map(len, encoded), default=0) > max_bytes:
+        raise _too_large_error(channel, task, next(data for data in encoded if len(data) > max_bytes))
     return encoded
 
 
-def _too_large(channel: Channel, task: str, data: bytes) -> ParamsInvalid:
+def _too_large_error(channel: Channel, task: str, data: bytes) -> ParamsInvalid:
     return ParamsInvalid(
         f"task {task}: the arguments are {len(data)} bytes when encoded, more than the {channel.payload_max_bytes} "
         "allowed (max_payload): store large data elsewhere and pass its key"
@@ -281,28 +281,28 @@ def build_enqueue(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
         ParamsInvalid: The arguments cannot be encoded, the batch is too large, or one id is given for several jobs.
     """
     if len(batch) > BATCH_MAX_COUNT:
-        allowed = f"the batch has {len(batch)} jobs, but the maximum is {BATCH_MAX_COUNT}"
-        raise ParamsInvalid(f"task {task}: {allowed}: split it into several calls")
+        problem = f"the batch has {len(batch)} jobs, but the maximum is {BATCH_MAX_COUNT}"
+        raise ParamsInvalid(f"task {task}: {problem}: split it into several calls")
     first, *others = _encode_batch(channel, task, batch)
     if others and job_options.key is not None:
         raise ParamsInvalid(
             f"task {task}: the id {job_options.key!r} identifies one job, but the batch has {len(batch)}"
         )
-    call = _call_of(channel, task, first, job_options)
+    call = _build_single_enqueue(channel, task, first, job_options)
     call.jobs += zip(channel.take_ids(len(others)), others, strict=True)
     return call
 
 
-def _call_of(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Enqueue:
+def _build_single_enqueue(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Enqueue:
     key = job_options.key
     job = job_options.job or (next(channel.ids) if key is None else keyed_id(task, key))
-    is_at_once = job_options.run_at_ms is None and not job_options.run_in_ms
+    is_immediate = job_options.run_at_ms is None and not job_options.run_in_ms
     return Enqueue(
         task,
         [(job, data)],
         job_options.priority,
         job_options.announce,
-        0 if is_at_once else job_options.delay_ms(channel.wall_ms()),
+        0 if is_immediate else job_options.delay_ms(channel.wall_ms()),
         key is not None,
         key if key is not None and len(key) <= KEY_MAX_LENGTH else "",
         function=job_options.function,
@@ -328,19 +328,19 @@ async def enqueue_all(
     if len(batch) == 1:
         return [await enqueue_encoded(channel, task, encode_params(channel, task, *batch), job_options)]
     call = build_enqueue(channel, task, batch, job_options)
-    accepted = await ask_to_enqueue(channel, call, job_options)
+    accepted = await send_enqueue(channel, call, job_options)
     jobs: list[Job[Any]] = [Job(channel, task, job) for job in accepted.jobs]
     if accepted.existed:
-        for made, (asked, _) in zip(jobs, call.jobs, strict=True):
-            made.existed = made.id != format_job_id(asked)
+        for handle, (requested_id, _) in zip(jobs, call.jobs, strict=True):
+            handle.existed = handle.id != format_job_id(requested_id)
     return jobs
 
 
-async def enqueue_typed(
+async def enqueue_from_shell(
     channel: Channel, task: str, params: Mapping[str, Any], texts: dict[str, str], job_options: JobOptions
 ) -> Job[Any]:
     """Enqueue a job with `params` and with `texts`, the raw text of arguments from the command line."""
-    guesses = {name: guessed(text) for name, text in texts.items()}
+    guesses = {name: guess_value(text) for name, text in texts.items()}
     options = replace(job_options, typed=texts)  # even an empty `typed` marks the other arguments as JSON
     (job,) = await enqueue_all(channel, task, [{**params, **guesses}], options)
     return job
@@ -348,13 +348,13 @@ async def enqueue_typed(
 
 async def enqueue_encoded(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
     """Enqueue one job whose arguments are already encoded, and wait until it is accepted."""
-    call = _call_of(channel, task, data, job_options)
-    has_around = channel.around or job_options.around
-    answer = await (ask_to_enqueue(channel, call, job_options) if has_around else channel.ask(call))
+    call = _build_single_enqueue(channel, task, data, job_options)
+    has_middleware = channel.around or job_options.around
+    answer = await (send_enqueue(channel, call, job_options) if has_middleware else channel.ask(call))
     job = call.jobs[0][0]
     if type(answer) is Accepted and not answer.existed and answer.jobs == [job]:  # fast path: a new job
         return Job(channel, task, job, None, call.key)
-    return Job.accepted(channel, call, _accepted(answer, call))
+    return Job.accepted(channel, call, _require_accepted(answer, call))
 
 
 def enqueue_soon(
@@ -372,32 +372,32 @@ def enqueue_soon(
 
 def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
     """Like `enqueue_soon`, for arguments that are already encoded."""
-    call = _call_of(channel, task, data, job_options)
+    call = _build_single_enqueue(channel, task, data, job_options)
     if not (channel.around or job_options.around):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
-    with enqueuing(call, (*channel.around, *job_options.around)):
+    with run_enqueue_hooks(call, (*channel.around, *job_options.around)):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
 
 
-async def ask_to_enqueue(channel: Channel, call: Enqueue, job_options: JobOptions = NO_OPTIONS) -> Accepted:
+async def send_enqueue(channel: Channel, call: Enqueue, job_options: JobOptions = NO_OPTIONS) -> Accepted:
     """Send an enqueue call inside the enqueue middleware, and return the acceptance.
 
     Raises:
         ZheroError: One of the errors that `Task.enqueue` lists.
     """
     if not (channel.around or job_options.around):
-        return _accepted(await channel.ask(call), call)
-    with enqueuing(call, (*channel.around, *job_options.around)):
-        return _accepted(await channel.ask(call), call)
+        return _require_accepted(await channel.ask(call), call)
+    with run_enqueue_hooks(call, (*channel.around, *job_options.around)):
+        return _require_accepted(await channel.ask(call), call)
 
 
-def _accepted(answer: Answer, call: Enqueue) -> Accepted:
+def _require_accepted(answer: Answer, call: Enqueue) -> Accepted:
     if isinstance(answer, Accepted):
         return answer
-    raise _unexpected(answer, [job for job, _ in call.jobs])
+    raise _error_for(answer, [job for job, _ in call.jobs])
 
 
-def _unexpected(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
+def _error_for(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
     if isinstance(answer, Refused):
         return error_of(answer, jobs)
     return Bug(f"unexpected reply: {type(answer).__name__}")
@@ -420,7 +420,7 @@ class Job(Generic[R_co]):
             this attribute is set once the job is accepted.
     """
 
-    __slots__ = ("_channel", "_id", "_key", "_pending", "existed", "load", "task")
+    __slots__ = ("_channel", "_id", "_parse_id", "_pending", "existed", "load", "task")
 
     def __init__(
         self,
@@ -432,7 +432,7 @@ class Job(Generic[R_co]):
     ) -> None:
         self._channel = channel
         self._id = job
-        self._key = key
+        self._parse_id = key
         self._pending = pending
         self.load: Callable[[Any], Any] | None = None
         self.task = task
@@ -444,7 +444,7 @@ class Job(Generic[R_co]):
     def accepted(cls, channel: Channel, call: Enqueue, answer: Accepted) -> Job[Any]:
         """Return the handle of the single job that `call` enqueued and `answer` accepted."""
         job = cls(channel, call.task, call.jobs[0][0], None, call.key)
-        job._take_acceptance(answer)
+        job._handle_accepted(answer)
         return job
 
     def __repr__(self) -> str:
@@ -453,7 +453,7 @@ class Job(Generic[R_co]):
     @property
     def id(self) -> str:
         """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits."""
-        return display_id(self._id, self._key)
+        return display_id(self._id, self._parse_id)
 
     async def result(self, timeout: float | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
@@ -475,8 +475,8 @@ class Job(Generic[R_co]):
         """
         # fast path: no timer, and no slot to free
         if timeout is None and self._pending is None and RUNNING.get(None) is None:
-            return self._value_of(await self._channel.ask(AwaitResult(self._id)))
-        return self._value_of(await self._ended(timeout))
+            return self._unpack_result(await self._channel.ask(AwaitResult(self._id)))
+        return self._unpack_result(await self._wait_finished(timeout))
 
     @overload
     async def outcomes(self: Job[Outcomes[R]], timeout: float | None = None) -> Outcomes[R]: ...
@@ -496,7 +496,7 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
-        ended = await self._ended(timeout)
+        ended = await self._wait_finished(timeout)
         if ended.children is None:
             raise TaskInvalid(f'task {self.task} has scope "any": use result() instead of outcomes()')
         return Outcomes.of(ended.children, self.id, self.task, self.load)
@@ -511,10 +511,10 @@ class Job(Generic[R_co]):
         Raises:
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
         """
-        await self._until_held()
+        await self._wait_submitted()
         answer = await self._channel.ask(CancelJob(self._id))
         if not isinstance(answer, ActionResult):
-            raise _unexpected(answer)
+            raise _error_for(answer)
         return answer.done
 
     async def view(self) -> JobView:
@@ -523,10 +523,10 @@ class Job(Generic[R_co]):
         Raises:
             JobNotFound: The cluster no longer has the job, because it has finished.
         """
-        await self._until_held()
+        await self._wait_submitted()
         answer = await self._channel.ask(FindJob(self._id))
         if not isinstance(answer, JobList) or not answer.jobs:
-            raise _unexpected(answer)
+            raise _error_for(answer)
         return JobView.of(answer.jobs[0])
 
     async def follow(self) -> AsyncGenerator[JobView]:
@@ -545,19 +545,19 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
-        ended = asyncio.ensure_future(self._ended(None))
-        before: JobView | None = None
+        ended = asyncio.ensure_future(self._wait_finished(None))
+        previous: JobView | None = None
         try:
             while not ended.done():
-                now: JobView | None = before
+                current: JobView | None = previous
                 try:
-                    now = await self.view()
+                    current = await self.view()
                 except (JobNotFound, NotReached):
                     pass  # the job is just finishing, or is moving to another node
-                if now != before and now is not None and not ended.done():
-                    yield now
-                before = now
-                await asyncio.wait([ended], timeout=FOLLOW_S)
+                if current != previous and current is not None and not ended.done():
+                    yield current
+                previous = current
+                await asyncio.wait([ended], timeout=FOLLOW_POLL_S)
             ended.result()
         finally:
             ended.cancel()
@@ -575,7 +575,7 @@ class Job(Generic[R_co]):
             NotRunning: An event loop is running in this thread, or the node is not running.
             ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
-        refuse_on_a_loop("wait_accepted()", "await job.result() here")
+        require_no_event_loop("wait_accepted()", "await job.result() here")
         if self._pending is None:
             return
         with self._channel.waiting_sync():
@@ -585,7 +585,7 @@ class Job(Generic[R_co]):
                 if self._pending.done():
                     raise
                 raise TimeoutError(f"{self!r} was not accepted within {timeout} s") from None
-        self._take_answer(answer)
+        self._handle_reply(answer)
 
     def result_sync(self, timeout: float | None = None) -> R_co:
         """Block until the job finishes, and return its result. Call this in a thread with no event loop.
@@ -601,66 +601,68 @@ class Job(Generic[R_co]):
             TimeoutError: The job did not finish in time. It is not cancelled.
             ZheroError: Any error that `result` or `wait_accepted` raises.
         """
-        refuse_on_a_loop("result_sync()", "await job.result() here")
-        until_s = None if timeout is None else time.monotonic() + timeout
+        require_no_event_loop("result_sync()", "await job.result() here")
+        deadline_s = None if timeout is None else time.monotonic() + timeout
         self.wait_accepted(timeout)
         with self._channel.waiting_sync():
             future = self._channel.ask_soon(AwaitResult(self._id))
             try:
-                answer = self._channel.wait(future, None if until_s is None else max(0, until_s - time.monotonic()))
+                answer = self._channel.wait(
+                    future, None if deadline_s is None else max(0, deadline_s - time.monotonic())
+                )
             except TimeoutError:
                 if future.done():
                     raise
                 future.cancel()
-                raise self._too_late(timeout) from None
-        return self._value_of(answer)
+                raise self._timeout_error(timeout) from None
+        return self._unpack_result(answer)
 
-    async def _ended(self, timeout: float | None) -> JobResult:
+    async def _wait_finished(self, timeout: float | None) -> JobResult:
         async with self._channel.waiting():
             if timeout is None:
-                return await self._until_ended()
+                return await self._request_outcome()
             limit = asyncio.timeout(timeout)
             try:
                 async with limit:
-                    return await self._until_ended()
+                    return await self._request_outcome()
             except TimeoutError:
                 if limit.expired():
-                    raise self._too_late(timeout) from None
+                    raise self._timeout_error(timeout) from None
                 raise
 
-    async def _until_ended(self) -> JobResult:
+    async def _request_outcome(self) -> JobResult:
         if self._pending is not None:
-            await self._until_accepted()
+            await self._wait_accepted()
         answer = await self._channel.ask(AwaitResult(self._id))
         if not isinstance(answer, JobResult):
-            raise _unexpected(answer)
+            raise _error_for(answer)
         return answer
 
-    async def _until_accepted(self) -> None:
+    async def _wait_accepted(self) -> None:
         pending = self._pending
         if pending is None:
             return
         if pending.done() and not pending.cancelled():
-            self._take_answer(pending.result())
+            self._handle_reply(pending.result())
         else:  # shielded, so that cancelling the wait does not cancel the enqueue
-            self._take_answer(await asyncio.shield(asyncio.wrap_future(pending)))
+            self._handle_reply(await asyncio.shield(asyncio.wrap_future(pending)))
 
-    async def _until_held(self) -> None:
+    async def _wait_submitted(self) -> None:
         """Wait for the reply to the enqueue. Ignore `NotAccepted`: such a job can still be viewed or cancelled."""
         try:
-            await self._until_accepted()
+            await self._wait_accepted()
         except NotAccepted:
             pass
 
-    def _take_answer(self, answer: Answer) -> None:
+    def _handle_reply(self, answer: Answer) -> None:
         if not isinstance(answer, Accepted):
-            raise _unexpected(answer, [self._id])
-        self._take_acceptance(answer)
+            raise _error_for(answer, [self._id])
+        self._handle_accepted(answer)
 
-    def _take_acceptance(self, answer: Accepted) -> None:
+    def _handle_accepted(self, answer: Accepted) -> None:
         (job,) = answer.jobs
         if job != self._id:  # the node chose the id, as it does for a run of a periodic task
-            self._id, self._key = job, ""
+            self._id, self._parse_id = job, ""
         self.existed = answer.existed
         self._pending = None
 
@@ -674,9 +676,9 @@ class Job(Generic[R_co]):
         if error is not None:
             LOG.error("! job not accepted task=%s id=%s error=%s", self.task, self.id, error)
 
-    def _value_of(self, ended: Answer) -> R_co:
+    def _unpack_result(self, ended: Answer) -> R_co:
         if type(ended) is not JobResult:
-            raise _unexpected(ended)
+            raise _error_for(ended)
         if ended.children is not None:
             return cast("R_co", Outcomes.of(ended.children, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
@@ -685,14 +687,14 @@ class Job(Generic[R_co]):
         result: R_co = sent if self.load is None else self.load(sent)
         return result
 
-    def _too_late(self, timeout: float | None) -> TimeoutError:
+    def _timeout_error(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"{self!r} did not finish within {timeout} s; it has not been cancelled")
 
 
-def refuse_on_a_loop(what: str, instead: str) -> None:
+def require_no_event_loop(operation: str, hint: str) -> None:
     """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise NotRunning(f"{what} would block the event loop of this thread, which the job may need: {instead}")
+    raise NotRunning(f"{operation} would block the event loop of this thread, which the job may need: {hint}")

@@ -25,9 +25,9 @@ from ..core.schema.values import LimitSpec as CoreLimit
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
-TAKE = "take "
+TAKE_TASK_PREFIX = "take "
 """The prefix, followed by the limit's name, of the internal task that implements `Limit.take`."""
-_NAME_MAX = NAME_MAX_LENGTH - len(TAKE)
+_NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 ALL_TASKS = "all tasks ()"
 """The name of the limit that the node setting `max_running` creates."""
 _RATE = re.compile(r"\s*(\d+)\s*/\s*(\d*)\s*([a-z]+)\s*")
@@ -40,7 +40,7 @@ _UNITS_MS = {
 _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
-class Taker(Protocol):
+class PermitSource(Protocol):
     """The implementation of `Limit.take`, which a node provides; see `NodePermitSource`."""
 
     async def take(self, cost: int) -> None: ...
@@ -90,19 +90,23 @@ class Limit:
         self.rate = rate
         self.burst = burst
         self.in_order = in_order
-        self.starts: Taker | None = None  # set by a node that has a task with this limit
+        self.starts: PermitSource | None = None  # set by a node that has a task with this limit
         try:
             if name and not (_NAME.fullmatch(name) and name.isprintable() and len(name) <= _NAME_MAX):
                 raise ValueError(f"name: expected at most {_NAME_MAX} printable characters, without parentheses")
-            read(name, running=running, rate=rate, burst=burst, in_order=in_order)
+            parse_limit(name, running=running, rate=rate, burst=burst, in_order=in_order)
         except ValueError as error:
             raise TaskInvalid(f"{self}: {error}") from None
 
     def __repr__(self) -> str:
-        said = [repr(self.name)] if self.name else []
+        parts = [repr(self.name)] if self.name else []
         defaults = {"running": None, "rate": None, "burst": 1, "in_order": False}
-        said += [f"{word}={getattr(self, word)!r}" for word, it in defaults.items() if getattr(self, word) != it]
-        return f"zhero.Limit({', '.join(said)})"
+        parts += [
+            f"{option_name}={getattr(self, option_name)!r}"
+            for option_name, default in defaults.items()
+            if getattr(self, option_name) != default
+        ]
+        return f"zhero.Limit({', '.join(parts)})"
 
     async def take(self, cost: int = 1) -> None:
         """Wait until the limit allows another job to start, and count this call as a start.
@@ -117,7 +121,7 @@ class Limit:
             NotRunning: The node is not running.
             ParamsInvalid: `cost` is not a positive integer.
         """
-        await self._taker(cost).take(cost)
+        await self._permit_source(cost).take(cost)
 
     def take_sync(self, cost: int = 1, timeout: float | None = None) -> None:
         """Block until the limit allows another job to start. This is `take` for threads with no event loop.
@@ -130,9 +134,9 @@ class Limit:
             TimeoutError: The limit did not allow a start in time. The start is still counted when its turn comes.
             ZheroError: Any error that `take` raises.
         """
-        self._taker(cost).take_sync(cost, timeout)
+        self._permit_source(cost).take_sync(cost, timeout)
 
-    def _taker(self, cost: object) -> Taker:
+    def _permit_source(self, cost: object) -> PermitSource:
         if not isinstance(cost, int) or isinstance(cost, bool) or cost < 1:
             raise ParamsInvalid(f"cost={cost!r}: expected an integer of at least 1")
         if self.starts is None:
@@ -149,11 +153,15 @@ class Limit:
             by: The parameter whose values are limited separately, if any.
             default: The encoded default value of that parameter.
         """
-        it = read(self.name or name, running=self.running, rate=self.rate, burst=self.burst, in_order=self.in_order)
-        return CoreLimit(it.name, it.running, by, default, it.in_order, it.starts, it.per_ms, it.burst)
+        parsed = parse_limit(
+            self.name or name, running=self.running, rate=self.rate, burst=self.burst, in_order=self.in_order
+        )
+        return CoreLimit(
+            parsed.name, parsed.running, by, default, parsed.in_order, parsed.starts, parsed.per_ms, parsed.burst
+        )
 
 
-def read(
+def parse_limit(
     name: str, *, running: object = None, rate: object = None, burst: object = 1, in_order: object = False
 ) -> CoreLimit:
     """Validate the arguments of a limit, and return it in the form that the core uses.
@@ -163,20 +171,22 @@ def read(
     """
     if not isinstance(in_order, bool):
         raise ValueError("in_order: expected True or False")
-    most = read_running(running)
-    if in_order and most not in (None, 1):
-        raise ValueError(f"in_order runs one job at a time, but the concurrency limit is {most}: remove one of them")
-    starts, per_ms = read_rate(rate)
+    max_running = parse_running(running)
+    if in_order and max_running not in (None, 1):
+        raise ValueError(
+            f"in_order runs one job at a time, but the concurrency limit is {max_running}: remove one of them"
+        )
+    starts, per_ms = parse_rate(rate)
     if not isinstance(burst, int) or isinstance(burst, bool) or not 1 <= burst <= RUNNING_MAX_COUNT:
         raise ValueError("burst: expected an integer of at least 1 (jobs that may start together)")
     if burst > 1 and not starts:
         raise ValueError("burst requires rate")
-    if not (most or in_order or starts):
+    if not (max_running or in_order or starts):
         raise ValueError("a limit needs running=..., rate=... or in_order=True")
-    return CoreLimit(name, 1 if in_order else most or 0, "", b"", in_order, starts, per_ms, burst)
+    return CoreLimit(name, 1 if in_order else max_running or 0, "", b"", in_order, starts, per_ms, burst)
 
 
-def read_running(value: object) -> int | None:
+def parse_running(value: object) -> int | None:
     """Validate a concurrency limit, where None means no limit. Raise `ValueError` if it is invalid."""
     if value is None:
         return None
@@ -187,7 +197,7 @@ def read_running(value: object) -> int | None:
     return value
 
 
-def read_rate(value: object) -> tuple[int, int]:
+def parse_rate(value: object) -> tuple[int, int]:
     """Parse a rate such as "100/min" into the number of starts and the interval in milliseconds.
 
     None means no limit, and is returned as (0, 0).
@@ -206,13 +216,13 @@ def read_rate(value: object) -> tuple[int, int]:
     return starts, per_ms
 
 
-def checked_rate(value: object) -> object:
+def validate_rate(value: object) -> object:
     """Return the `rate` option unchanged, or raise `ValueError` if it is not a valid rate."""
-    read_rate(value)
+    parse_rate(value)
     return value
 
 
-def of_options(values: Mapping[str, Any], place: str) -> tuple[CoreLimit, ...]:
+def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[CoreLimit, ...]:
     """Return the limits that a task's options declare.
 
     Args:
@@ -223,35 +233,35 @@ def of_options(values: Mapping[str, Any], place: str) -> tuple[CoreLimit, ...]:
         TaskInvalid: The options conflict.
     """
     shared = cast("Sequence[Limit]", values.get("limits") or ())
-    own = {"running": "max_running", "rate": "rate", "in_order": "in_order"}
-    given = {word: values[option] for word, option in own.items() if values.get(option)}
+    keywords = {"running": "max_running", "rate": "rate", "in_order": "in_order"}
+    given = {option_name: values[option] for option_name, option in keywords.items() if values.get(option)}
     try:
-        limits = [read(f"{values['name']}()", **given)] if given else []
+        limits = [parse_limit(f"{values['name']}()", **given)] if given else []
     except ValueError as error:
-        raise TaskInvalid(f"{place}: {error}") from None
-    return *limits, *[it.as_core() for it in shared]
+        raise TaskInvalid(f"{label}: {error}") from None
+    return *limits, *[limit.as_core() for limit in shared]
 
 
-def shared_ones(value: object) -> tuple[Limit, ...]:
+def parse_shared_limits(value: object) -> tuple[Limit, ...]:
     """Validate the `limits` option. Raise `ValueError` unless it is a collection of named limits."""
     if isinstance(value, Limit):
         raise ValueError("expected a list of limits, such as [stripe]")
-    given = list(cast("Iterable[object]", value)) if isinstance(value, Iterable) else [value]
-    limits = [it for it in given if isinstance(it, Limit)]
-    if len(limits) != len(given) or len(limits) > LIMITS_MAX_COUNT:
+    items = list(cast("Iterable[object]", value)) if isinstance(value, Iterable) else [value]
+    limits = [item for item in items if isinstance(item, Limit)]
+    if len(limits) != len(items) or len(limits) > LIMITS_MAX_COUNT:
         raise ValueError(
             f"expected a list of at most {LIMITS_MAX_COUNT} limits, such as [zhero.Limit('stripe', running=10)]"
         )
-    nameless = next((it for it in limits if not it.name), None)
-    if nameless is not None:
+    unnamed = next((item for item in limits if not item.name), None)
+    if unnamed is not None:
         raise ValueError(
-            f"{nameless} needs a name so that tasks can share it; "
+            f"{unnamed} needs a name so that tasks can share it; "
             "to limit only this task, use max_running, rate or in_order"
         )
     return tuple(limits)
 
 
-def with_params(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
+def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
     """Return the spec with the limits from the function's parameter annotations added.
 
     Args:
@@ -267,29 +277,29 @@ def with_params(spec: TaskSpec, signature: Signature, *, is_final: bool = True) 
     hints = None if adapter is None else adapter.hints()
     for name, (hint, scope) in hints.items() if hints else ():
         try:
-            said = scope.evaluate(hint)
+            annotation = scope.evaluate(hint)
         except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
             if is_final and isinstance(hint, str) and "Limit(" in hint:
                 raise TaskInvalid(f"task {spec.name}: the annotation of {name} cannot be evaluated: {hint}") from None
             continue
-        found = [it for it in getattr(said, "__metadata__", ()) if isinstance(it, Limit)]
+        found = [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Limit)]
         for number, limit in enumerate(found, 1):
-            called = f"{spec.name}({name})" if number == 1 else f"{spec.name}({name}, {number})"
-            limits.append(limit.as_core(called, name, _default(name, signature)))
+            limit_name = f"{spec.name}({name})" if number == 1 else f"{spec.name}({name}, {number})"
+            limits.append(limit.as_core(limit_name, name, _encode_default(name, signature)))
     if len(limits) == len(spec.limits):
         return spec
-    names = [it.name for it in limits]
-    twice = next((name for name in names if names.count(name) > 1), None)
+    names = [item.name for item in limits]
+    duplicate = next((name for name in names if names.count(name) > 1), None)
     if spec.scope == "all":
         raise TaskInvalid(f"task {spec.name}: a limit cannot be combined with scope='all': remove one of them")
-    if twice is not None:
-        raise TaskInvalid(f"task {spec.name}: the limit {twice!r} is declared twice: remove one")
+    if duplicate is not None:
+        raise TaskInvalid(f"task {spec.name}: the limit {duplicate!r} is declared twice: remove one")
     if len(limits) > LIMITS_MAX_COUNT:
         raise TaskInvalid(f"task {spec.name}: {len(limits)} limits, but the maximum is {LIMITS_MAX_COUNT}")
     return replace(spec, limits=tuple(limits))
 
 
-def _default(name: str, signature: Signature) -> bytes:
+def _encode_default(name: str, signature: Signature) -> bytes:
     """Return the encoded default of a parameter, or b"" if it has none, cannot be encoded or is too large."""
     if name not in signature.defaults:
         return b""
@@ -301,15 +311,20 @@ def _default(name: str, signature: Signature) -> bytes:
     return encoded if len(encoded) <= PAUSE_PARAMS_MAX_BYTES else b""
 
 
-def with_all_tasks(spec: TaskSpec, running: int) -> TaskSpec:
+def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
     """Return the spec with the limit of the node setting `max_running` added. `running=0` means no limit."""
     # Internal tasks are exempt: a workflow that waits for its steps, for example, would keep them from running.
-    if not running or spec.scope == "all" or spec.name in (SCHEDULE_TASK, WORKFLOW_TASK) or spec.name.startswith(TAKE):
+    if (
+        not running
+        or spec.scope == "all"
+        or spec.name in (SCHEDULE_TASK, WORKFLOW_TASK)
+        or spec.name.startswith(TAKE_TASK_PREFIX)
+    ):
         return spec
     return replace(spec, limits=(*spec.limits, CoreLimit(ALL_TASKS, running)))
 
 
-def refuse_different(specs: Iterable[TaskSpec]) -> None:
+def check_shared_limits(specs: Iterable[TaskSpec]) -> None:
     """Raise `TaskInvalid` if two tasks have limits with the same name but different settings."""
     known: dict[str, tuple[str, CoreLimit]] = {}
     for spec in specs:

@@ -27,15 +27,15 @@ from typing import Any, TypeGuard, cast
 from ..core.lazy_dataclass import dataclass
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from ..logger import LOG
-from .decorator import ORIGIN_FIELDS, task_from
+from .decorator import DICT_FORM_FIELDS, task_from
 from .task import Task, internals
 
-Stamp = tuple[int, int]
+FileStamp = tuple[int, int]
 """A file's modification time in nanoseconds and its size. A different stamp means that the file has changed."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _FoundTask:
     """A discovered task.
 
     Attributes:
@@ -46,7 +46,7 @@ class _Found:
 
     task: Task
     source: object
-    place: str
+    location: str
 
 
 def load(source: object, *, base: Path | None = None) -> list[Task]:
@@ -61,48 +61,48 @@ def load(source: object, *, base: Path | None = None) -> list[Task]:
         TaskInvalid: A definition is invalid, or a file cannot be imported. The message names the file.
         TaskDuplicate: Two tasks have the same name. The message names both locations.
     """
-    return _merged(_find(source, base or Path.cwd()))
+    return _deduplicate(_find(source, base or Path.cwd()))
 
 
-def _find(source: object, base: Path) -> Iterator[_Found]:
+def _find(source: object, base: Path) -> Iterator[_FoundTask]:
     if isinstance(source, str | Path):
-        _tell_if_missing(base / source)
-        for file in _files(base / source):
-            yield from _of_file(file, _import(file))
+        _warn_if_missing(base / source)
+        for file in _list_files(base / source):
+            yield from _tasks_in_file(file, _import(file))
     elif isinstance(source, ModuleType):
-        yield from _of_module(source, f"module {source.__name__}")
+        yield from _tasks_in_module(source, f"module {source.__name__}")
         for folder in getattr(source, "__path__", ()):
-            for file in _files(Path(folder)):
+            for file in _list_files(Path(folder)):
                 if file != Path(folder, "__init__.py").resolve():
-                    yield from _of_file(file, _import(file))
-    elif _is_several(source):
+                    yield from _tasks_in_file(file, _import(file))
+    elif _is_collection(source):
         for number, item in enumerate(source, 1):
             if isinstance(item, str | Path | ModuleType):
                 yield from _find(item, base)
             else:
-                yield _Found(task_from(item), item, f"item {number} of the list")
+                yield _FoundTask(task_from(item), item, f"item {number} of the list")
     else:
-        yield _Found(task_from(source), source, "the tasks argument")
+        yield _FoundTask(task_from(source), source, "the tasks argument")
 
 
-def _is_several(source: object) -> TypeGuard[Iterable[object]]:
+def _is_collection(source: object) -> TypeGuard[Iterable[object]]:
     return isinstance(source, Iterable) and not isinstance(source, Mapping)
 
 
-def _merged(found: Iterable[_Found]) -> list[Task]:
+def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
     """Return each task once, counting copies made by `options` or `on` as the same task."""
-    first: dict[str, _Found] = {}
-    for one in found:
-        known = first.setdefault(one.task.name, one)
-        if known.source is not one.source and not internals(known.task).is_same(one.task):
-            raise TaskDuplicate(f"two tasks are named {one.task.name!r}: in {known.place} and in {one.place}")
-    return [one.task for one in first.values()]
+    first: dict[str, _FoundTask] = {}
+    for entry in found:
+        known = first.setdefault(entry.task.name, entry)
+        if known.source is not entry.source and not internals(known.task).is_same(entry.task):
+            raise TaskDuplicate(f"two tasks are named {entry.task.name!r}: in {known.location} and in {entry.location}")
+    return [entry.task for entry in first.values()]
 
 
 # --- files --------------------------------------------------------------------------------------------------------
 
 
-def _files(path: Path) -> list[Path]:
+def _list_files(path: Path) -> list[Path]:
     """Return the sorted task files under `path`. A missing folder has none, since a new project may have no tasks."""
     path = path.resolve()
     if path.is_file():
@@ -114,7 +114,7 @@ def _files(path: Path) -> list[Path]:
     return sorted(found)
 
 
-def _tell_if_missing(path: Path) -> None:
+def _warn_if_missing(path: Path) -> None:
     if not path.exists():
         LOG.warning("! tasks folder not found path=%s", path)
 
@@ -133,21 +133,21 @@ def _import(file: Path) -> ModuleType:
     Raises:
         TaskInvalid: The file cannot be imported.
     """
-    with _blaming(file):
+    with _report_as_invalid(file):
         main = sys.modules.get("__main__")
-        if main is not None and _is_of(main, file):
+        if main is not None and _is_module_of(main, file):
             return main
-        for name in (*_names(file), _made_up_name(file)):
+        for name in (*_module_names(file), _synthetic_name(file)):
             module = sys.modules.get(name)
             if module is None and _has_spec(name, file):
                 module = importlib.import_module(name)
-            if module is not None and _is_of(module, file):
+            if module is not None and _is_module_of(module, file):
                 return module
-        return _execute(_made_up_name(file), file)
+        return _execute(_synthetic_name(file), file)
 
 
 @contextmanager
-def _blaming(file: Path) -> Generator[None]:
+def _report_as_invalid(file: Path) -> Generator[None]:
     """Convert exceptions to a `TaskInvalid` that names the file, except `KeyboardInterrupt` and `GeneratorExit`."""
     try:
         yield
@@ -159,13 +159,13 @@ def _blaming(file: Path) -> Generator[None]:
         raise TaskInvalid(f"{file}: cannot be imported: {type(error).__name__}: {error}") from error
 
 
-def _names(file: Path) -> Iterator[str]:
+def _module_names(file: Path) -> Iterator[str]:
     """Yield the names under which the file could be imported: one for each `sys.path` entry that contains it."""
     module = file.parent if file.name == "__init__.py" else file.with_suffix("")
     for entry in sys.path:
-        above = Path(entry or os.curdir).resolve()
-        if above != module and module.is_relative_to(above):
-            parts = module.relative_to(above).parts
+        root = Path(entry or os.curdir).resolve()
+        if root != module and module.is_relative_to(root):
+            parts = module.relative_to(root).parts
             if all(part.isidentifier() for part in parts):
                 yield ".".join(parts)
 
@@ -178,21 +178,21 @@ def _has_spec(name: str, file: Path) -> bool:
         if not f"{name}.".startswith(f"{error.name}."):  # a parent package itself imports a missing module
             raise
         return False
-    return spec is not None and spec.origin is not None and _is_same(spec.origin, file)
+    return spec is not None and spec.origin is not None and _is_same_file(spec.origin, file)
 
 
-def _is_of(module: ModuleType, file: Path) -> bool:
-    return _is_same(getattr(module, "__file__", None) or "", file)
+def _is_module_of(module: ModuleType, file: Path) -> bool:
+    return _is_same_file(getattr(module, "__file__", None) or "", file)
 
 
-def _is_same(path: str, file: Path) -> bool:
+def _is_same_file(path: str, file: Path) -> bool:
     try:
         return os.path.samefile(path, file)
     except OSError:
         return False
 
 
-def _made_up_name(file: Path) -> str:
+def _synthetic_name(file: Path) -> str:
     digest = blake2b(str(file).encode(errors="surrogateescape"), digest_size=4).hexdigest()
     return f"zhero_tasks_{digest}_{file.stem}"
 
@@ -221,13 +221,13 @@ def _execute(name: str, file: Path) -> ModuleType:
     try:
         spec.loader.exec_module(module)
     except BaseException:
-        _put_module(name, old)
+        _register_module(name, old)
         raise
-    _put_module(name, module)
+    _register_module(name, module)
     return module
 
 
-def _put_module(name: str, module: ModuleType | None) -> None:
+def _register_module(name: str, module: ModuleType | None) -> None:
     """Register the module under `name` in `sys.modules` and in its parent package. With None, unregister the name."""
     package, _, last = name.rpartition(".")
     if module is None:
@@ -241,28 +241,28 @@ def _put_module(name: str, module: ModuleType | None) -> None:
 # --- finding tasks in a module ----------------------------------------------------------------------------------------
 
 
-def _of_file(file: Path, module: ModuleType) -> Iterator[_Found]:
-    with _blaming(file):
-        own = [value for value in _values(module) if _is_defined_in(module, value)]
-        found = [_Found(task_from(value), value, str(file)) for value in own]
+def _tasks_in_file(file: Path, module: ModuleType) -> Iterator[_FoundTask]:
+    with _report_as_invalid(file):
+        own = [value for value in _candidates(module) if _is_defined_in(module, value)]
+        found = [_FoundTask(task_from(value), value, str(file)) for value in own]
     yield from found
 
 
-def _of_module(module: ModuleType, place: str) -> Iterator[_Found]:
+def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
     """Yield the tasks of a module that was passed explicitly, including task objects that it imports."""
     try:
-        for value in _values(module):
+        for value in _candidates(module):
             if isinstance(value, Task) or _is_defined_in(module, value):
-                yield _Found(task_from(value), value, place)
+                yield _FoundTask(task_from(value), value, location)
     except TaskInvalid as error:
-        raise TaskInvalid(f"{place}: {error}") from error
+        raise TaskInvalid(f"{location}: {error}") from error
 
 
-def _values(module: ModuleType) -> list[object]:
+def _candidates(module: ModuleType) -> list[object]:
     """Return the module's possible tasks in definition order. Skip a class if the module has an instance of it."""
     values: dict[int, object] = {id(value): value for value in vars(module).values() if _is_candidate(module, value)}
-    made = {type(value) for value in values.values() if isinstance(value, Task)}
-    return [value for value in values.values() if not (isinstance(value, type) and value in made)]
+    instantiated = {type(value) for value in values.values() if isinstance(value, Task)}
+    return [value for value in values.values() if not (isinstance(value, type) and value in instantiated)]
 
 
 def _is_candidate(module: ModuleType, value: object) -> bool:
@@ -272,19 +272,19 @@ def _is_candidate(module: ModuleType, value: object) -> bool:
         return issubclass(value, Task) and not _is_base(value)
     if isinstance(value, Mapping):
         fields = cast("Mapping[str, Any]", value)
-        has = {field for field in ORIGIN_FIELDS if field in fields}
-        return (callable(fields.get("run")) and len(has) > 1) or {"scope", "frequency"} <= has
+        present = {field for field in DICT_FORM_FIELDS if field in fields}
+        return (callable(fields.get("run")) and len(present) > 1) or {"scope", "frequency"} <= present
     # Inspect other objects only if their class is defined in this file. A foreign object, such as a proxy or a mock,
     # may pretend to have any attribute.
     if type(value) is SimpleNamespace or type(value).__module__ == module.__name__:
-        has = {field for field in ORIGIN_FIELDS if hasattr(value, field)}
-        return len(has & {"run", "scope", "frequency"}) > 1
+        present = {field for field in DICT_FORM_FIELDS if hasattr(value, field)}
+        return len(present & {"run", "scope", "frequency"}) > 1
     return False
 
 
 def _is_base(value: type[Task]) -> bool:
-    nameless = value.run is Task.run and not hasattr(value, "name")
-    return value.__name__.startswith("_") or inspect.isabstract(value) or nameless
+    is_unnamed = value.run is Task.run and not hasattr(value, "name")
+    return value.__name__.startswith("_") or inspect.isabstract(value) or is_unnamed
 
 
 def _is_defined_in(module: ModuleType, value: object) -> bool:
@@ -296,8 +296,12 @@ def _is_defined_in(module: ModuleType, value: object) -> bool:
         code = (
             cast("Mapping[str, Any]", value).get("run") if isinstance(value, Mapping) else getattr(value, "run", None)
         )
-    home = sys.modules.get(getattr(code, "__module__", None) or module.__name__)
-    return home is None or home is module or all(other is not value for other in vars(home).values())
+    defining_module = sys.modules.get(getattr(code, "__module__", None) or module.__name__)
+    return (
+        defining_module is None
+        or defining_module is module
+        or all(other is not value for other in vars(defining_module).values())
+    )
 
 
 # --- reloading ----------------------------------------------------------------------------------------------------
@@ -316,8 +320,8 @@ class Reloader:
     def __init__(self, source: str | Path | Iterable[str | Path], *, base: Path | None = None) -> None:
         sources = [source] if isinstance(source, str | Path) else list(source)
         self._paths = [(base or Path.cwd()) / path for path in sources]
-        self._stamps: dict[Path, Stamp] = {}
-        self._found: dict[Path, list[_Found]] = {}
+        self._stamps: dict[Path, FileStamp] = {}
+        self._found: dict[Path, list[_FoundTask]] = {}
         # Files that have changed but have not been reloaded successfully yet.
         self._stale: set[Path] = set()
 
@@ -329,16 +333,16 @@ class Reloader:
             TaskDuplicate: Two tasks have the same name.
         """
         for path in self._paths:
-            _tell_if_missing(path)
-        self._stamps = self._look()
-        found = {file: list(_of_file(file, _import(file))) for file in self._stamps}
-        tasks = _merged(one for ones in found.values() for one in ones)
+            _warn_if_missing(path)
+        self._stamps = self._scan()
+        found = {file: list(_tasks_in_file(file, _import(file))) for file in self._stamps}
+        tasks = _deduplicate(entry for entries in found.values() for entry in entries)
         self._found = found
         return tasks
 
     def changed(self) -> set[Path]:
         """Return the files that were added, modified or removed since the last `load` or `reload`."""
-        stamps = self._look()
+        stamps = self._scan()
         return {file for file in stamps.keys() | self._stamps.keys() if stamps.get(file) != self._stamps.get(file)}
 
     def reload(self) -> list[Task]:
@@ -350,7 +354,7 @@ class Reloader:
             TaskInvalid: A definition is invalid, or a file cannot be imported.
             TaskDuplicate: Two tasks have the same name.
         """
-        stamps = self._look()
+        stamps = self._scan()
         self._stale |= {
             file for file, stamp in stamps.items() if stamp != self._stamps.get(file) or file not in self._found
         }
@@ -358,32 +362,32 @@ class Reloader:
         self._stamps = stamps
         linecache.checkcache()
         before = dict(sys.modules)
-        made: list[ModuleType] = []
+        executed: list[ModuleType] = []
         found = {file: self._found[file] for file in stamps.keys() - self._stale}
         try:
             for file in sorted(self._stale):
-                made.append(self._run_anew(file))
-                found[file] = list(_of_file(file, made[-1]))
-            tasks = _merged(one for file in stamps for one in found[file])
+                executed.append(self._reimport(file))
+                found[file] = list(_tasks_in_file(file, executed[-1]))
+            tasks = _deduplicate(entry for file in stamps for entry in found[file])
         except BaseException:
-            for module in made:
-                _put_module(module.__name__, before.get(module.__name__))
+            for module in executed:
+                _register_module(module.__name__, before.get(module.__name__))
             raise
         self._found = found
         self._stale.clear()
         return tasks
 
-    def _run_anew(self, file: Path) -> ModuleType:
-        for name in (*_names(file), _made_up_name(file)):
-            if name in sys.modules and _is_of(sys.modules[name], file):
-                with _blaming(file):
+    def _reimport(self, file: Path) -> ModuleType:
+        for name in (*_module_names(file), _synthetic_name(file)):
+            if name in sys.modules and _is_module_of(sys.modules[name], file):
+                with _report_as_invalid(file):
                     return _execute(name, file)
         return _import(file)
 
-    def _look(self) -> dict[Path, Stamp]:
-        stamps: dict[Path, Stamp] = {}
+    def _scan(self) -> dict[Path, FileStamp]:
+        stamps: dict[Path, FileStamp] = {}
         for path in self._paths:
-            for file in _files(path):
+            for file in _list_files(path):
                 try:
                     stat = file.stat()
                 except FileNotFoundError:  # deleted since the folder was listed

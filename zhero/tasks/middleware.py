@@ -109,7 +109,7 @@ class Carry(Middleware):
     """
 
     def __init__(self, *variables: ContextVar[str] | ContextVar[str | None]) -> None:
-        self._variables = {it.name: cast("ContextVar[Any]", it) for it in variables}
+        self._variables = {variable.name: cast("ContextVar[Any]", variable) for variable in variables}
         if not variables or len(self._variables) < len(variables):
             raise ConfigError("zhero.Carry takes one or more context variables with distinct names")
 
@@ -129,29 +129,31 @@ class Carry(Middleware):
         yield
 
 
-Around = Callable[[], AbstractContextManager[Any]] | Middleware
+MiddlewareLike = Callable[[], AbstractContextManager[Any]] | Middleware
 """An element of `middleware=[...]`. A plain function wraps only runs."""
 
 
-def read(given: object) -> tuple[Around, ...]:
+def parse_middleware(value: object) -> tuple[MiddlewareLike, ...]:
     """Validate a list of middleware, and return it as a tuple. Raise `ValueError` if it is invalid."""
-    if isinstance(given, str) or not isinstance(given, Iterable):
+    if isinstance(value, str) or not isinstance(value, Iterable):
         raise ValueError("expected a list of zhero.Middleware objects or functions that return a context manager")
-    middleware: tuple[Any, ...] = tuple(cast("Any", given))
-    for it in middleware:
-        is_class = inspect.isclass(it) and issubclass(it, Middleware)
-        if not isinstance(it, Middleware) and (is_class or not callable(it) or isinstance(it, AbstractContextManager)):
+    middleware: tuple[Any, ...] = tuple(cast("Any", value))
+    for item in middleware:
+        is_class = inspect.isclass(item) and issubclass(item, Middleware)
+        if not isinstance(item, Middleware) and (
+            is_class or not callable(item) or isinstance(item, AbstractContextManager)
+        ):
             raise ValueError(
-                f"{it!r}: expected an instance of a zhero.Middleware subclass, or a function that returns a context "
+                f"{item!r}: expected an instance of a zhero.Middleware subclass, or a function that returns a context "
                 "manager (see @contextmanager), because each run needs a new context manager"
             )
     return middleware
 
 
-def of_hub(given: Iterable[Around]) -> tuple[Around, ...]:
+def parse_hub_middleware(value: Iterable[MiddlewareLike]) -> tuple[MiddlewareLike, ...]:
     """Validate the middleware of a node or a client. Raise `ConfigError` if it is invalid."""
     try:
-        return read(given)
+        return parse_middleware(value)
     except ValueError as error:
         raise ConfigError(f"middleware: {error}") from None
 
@@ -159,47 +161,47 @@ def of_hub(given: Iterable[Around]) -> tuple[Around, ...]:
 # --- wrapping runs ----------------------------------------------------------------------------------------------------
 
 
-def surrounded(call: Call, middleware: Sequence[Around]) -> Call:
+def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
     """Wrap `call` in the run hooks of the middleware, with the first middleware outermost."""
-    makers = [it.run if isinstance(it, Middleware) else it for it in middleware if _has(it, "run")]
-    if not makers:
+    factories = [item.run if isinstance(item, Middleware) else item for item in middleware if _has_hook(item, "run")]
+    if not factories:
         return call
 
     def run(params: dict[str, Any]) -> Any:
         with ExitStack() as stack:
-            for make in makers:
-                stack.enter_context(make())
-            made = call(params)
-            if not inspect.isawaitable(made):
-                return made
-            rest = stack.pop_all()
-        return _awaited(made, rest)
+            for factory in factories:
+                stack.enter_context(factory())
+            result = call(params)
+            if not inspect.isawaitable(result):
+                return result
+            open_contexts = stack.pop_all()
+        return _await_in_contexts(result, open_contexts)
 
     return run
 
 
-async def _awaited(made: Awaitable[Any], stack: ExitStack) -> Any:
+async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:
     with stack:
-        return await made
+        return await result
 
 
-def _has(it: Around, side: str) -> bool:
+def _has_hook(item: MiddlewareLike, hook: str) -> bool:
     """Return whether the middleware implements the hook, so that unused hooks can be skipped at no cost."""
-    if not isinstance(it, Middleware):
-        return side == "run"
-    return getattr(type(it), side) is not getattr(Middleware, side)
+    if not isinstance(item, Middleware):
+        return hook == "run"
+    return getattr(type(item), hook) is not getattr(Middleware, hook)
 
 
 # --- wrapping enqueues ------------------------------------------------------------------------------------------------
 
 
-def around_enqueues(middleware: Sequence[Around]) -> tuple[Middleware, ...]:
+def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware, ...]:
     """Return the middleware that overrides `enqueue`."""
-    return tuple(it for it in middleware if isinstance(it, Middleware) and _has(it, "enqueue"))
+    return tuple(item for item in middleware if isinstance(item, Middleware) and _has_hook(item, "enqueue"))
 
 
 @contextmanager
-def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
+def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
     """Enter the enqueue hooks, with the first one outermost, and store the headers that they set in `call`.
 
     Raises:
@@ -208,13 +210,13 @@ def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None
     ids = (call.key,) if call.key else tuple([format_job_id(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
     with ExitStack() as stack:
-        for it in middleware:
-            stack.enter_context(it.enqueue(context))
-        call.carried = _carried(context)
+        for item in middleware:
+            stack.enter_context(item.enqueue(context))
+        call.carried = _pack_headers(context)
         yield
 
 
-def _carried(context: EnqueueContext) -> CarriedHeaders:
+def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values must be strings")
@@ -225,9 +227,9 @@ def _carried(context: EnqueueContext) -> CarriedHeaders:
             break
         value = headers.pop(name)
         size -= carried_size(((name, value),))
-        if name == "baggage" and (kept := _trim_baggage(value, CARRIED_MAX_BYTES - size - len(name))):
-            headers[name] = kept
-            size += carried_size(((name, kept),))
+        if name == "baggage" and (fitting := _trim_baggage(value, CARRIED_MAX_BYTES - size - len(name))):
+            headers[name] = fitting
+            size += carried_size(((name, fitting),))
     if size > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {context.task}: its headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "
@@ -238,10 +240,10 @@ def _carried(context: EnqueueContext) -> CarriedHeaders:
 
 def _trim_baggage(baggage: str, max_bytes: int) -> str:
     """Keep the members that fit. The W3C standard allows dropping members, but not cutting one."""
-    kept: list[str] = []
+    fitting: list[str] = []
     for member in baggage.split(","):
         size = len(member.encode(errors="replace")) + 1
         if size <= max_bytes:
-            kept.append(member)
+            fitting.append(member)
             max_bytes -= size
-    return ",".join(kept)
+    return ",".join(fitting)

@@ -36,7 +36,7 @@ from ..runtime import cron
 from ..runtime.execution.handlers import Backoff
 from ..spelling import closest_match
 from . import limits, middleware, unique
-from .middleware import Around
+from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
 Delivery = Literal["at_least_once", "at_most_once"]
@@ -44,21 +44,21 @@ Delivery = Literal["at_least_once", "at_most_once"]
 _log = LOG
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_NEAR_ENOUGH = 0.75
+_TYPO_SIMILARITY = 0.75
 """The minimum similarity (0 to 1) to an option name at which an attribute name is treated as a typo."""
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
 """Values of `frequency` that are rejected, because they are a minute, an hour, a day and so on in seconds."""
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
 """Values of `frequency` that only cause a warning, because they are plausible in both seconds and milliseconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
-_MEANT = {"retry": "retries"}
+_PREFERRED_SUGGESTIONS = {"retry": "retries"}
 """Suggestions that are more likely to be right than the option with the most similar spelling."""
-_LIKE_PLAIN_WORDS = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
+_NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
 """Options that resemble ordinary attribute names, such as `retry`, and so are excluded from typo detection."""
 
 
 @dataclass(frozen=True, slots=True)
-class Definition:
+class TaskDefinition:
     """The parsed options of a task.
 
     Attributes:
@@ -81,7 +81,7 @@ class Definition:
     executor: Executor
     retry_on: tuple[type[Exception], ...] | None = None
     discard_on: tuple[type[Exception], ...] = ()
-    middleware: tuple[Around, ...] = ()
+    middleware: tuple[MiddlewareLike, ...] = ()
 
 
 # --- durations and timestamps -----------------------------------------------------------------------------------------
@@ -91,28 +91,28 @@ def _is_number(value: object) -> TypeGuard[int | float]:
     return isinstance(value, int | float) and not isinstance(value, bool) and (isinstance(value, int) or value == value)
 
 
-def _whole_ms(milliseconds: float) -> int:
+def _ceil_ms(milliseconds: float) -> int:
     # Round first, so that a floating-point error just above a whole number does not add a millisecond.
     return math.ceil(round(milliseconds, 6))
 
 
-def _bounded(span_ms: int | None) -> int:
-    if span_ms is None or not 0 <= span_ms <= DURATION_MAX_MS:
+def _check_range(value_ms: int | None) -> int:
+    if value_ms is None or not 0 <= value_ms <= DURATION_MAX_MS:
         raise ValueError("must be between 0 and ten years")
-    return span_ms
+    return value_ms
 
 
-def span_ms(value: object) -> int:
+def duration_ms(value: object) -> int:
     """Convert a duration in seconds, or a `timedelta`, to milliseconds.
 
     Raises:
         ValueError: The value is not a duration, is negative, or is longer than ten years.
     """
     if isinstance(value, timedelta):
-        return _bounded(-(-value // timedelta(milliseconds=1)))
+        return _check_range(-(-value // timedelta(milliseconds=1)))
     if not _is_number(value):
         raise ValueError("expected a number of seconds or a timedelta")
-    return _bounded(_whole_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
+    return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
 
 
 def frequency_ms(value: object) -> int:
@@ -122,35 +122,35 @@ def frequency_ms(value: object) -> int:
         ValueError: The value is not a duration, is out of range, or appears to be in seconds.
     """
     if isinstance(value, timedelta):
-        period_ms = _bounded(-(-value // timedelta(milliseconds=1)))
+        period_ms = _check_range(-(-value // timedelta(milliseconds=1)))
     elif _is_number(value):
-        period_ms = _bounded(_whole_ms(value) if abs(value) <= DURATION_MAX_MS else None)
+        period_ms = _check_range(_ceil_ms(value) if abs(value) <= DURATION_MAX_MS else None)
     else:
         raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
         raise ValueError(
-            f"frequency is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_instead_of(period_ms)}"
+            f"frequency is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_seconds_hint(period_ms)}"
             + (f"; for {period_ms} ms write timedelta(milliseconds={period_ms})" if is_seconds else "")
         )
     return period_ms
 
 
-def _instead_of(seconds: int) -> str:
+def _seconds_hint(seconds: int) -> str:
     return f"for seconds write frequency={seconds * 1000} or timedelta(seconds={seconds})"
 
 
 def wait_ms(value: object) -> int:
     """Convert `run_in` to milliseconds, and suggest `run_at` in the error if the value looks like a timestamp."""
     try:
-        return span_ms(value)
+        return duration_ms(value)
     except ValueError as error:
         if isinstance(value, datetime) or (_is_number(value) and value * 1000 > DURATION_MAX_MS):
             raise ValueError(f"{error}; for a point in time, use run_at") from None
         raise
 
 
-def instant_ms(value: object) -> int:
+def timestamp_ms(value: object) -> int:
     """Convert an aware `datetime`, or milliseconds since the Unix epoch, to whole milliseconds since the epoch.
 
     Raises:
@@ -164,11 +164,11 @@ def instant_ms(value: object) -> int:
         raise ValueError("this is a duration, not a point in time; use run_in")
     if not _is_number(value) or abs(value) == math.inf:
         raise ValueError("expected an aware datetime or a number of milliseconds since the Unix epoch")
-    return _whole_ms(value)
+    return _ceil_ms(value)
 
 
-def _in_other_unit(unit: str, meant_ms: int) -> str:
-    return f"expected milliseconds, but this looks like {unit} since 1970: pass {meant_ms} or an aware datetime"
+def _wrong_unit_message(unit: str, intended_ms: int) -> str:
+    return f"expected milliseconds, but this looks like {unit} since 1970: pass {intended_ms} or an aware datetime"
 
 
 def until_ms(at_ms: int, now_ms: float) -> int:
@@ -177,17 +177,17 @@ def until_ms(at_ms: int, now_ms: float) -> int:
     Raises:
         ValueError: `at_ms` is more than ten years away, or appears not to be in milliseconds.
     """
-    span_ms = max(0, at_ms - math.floor(now_ms))
-    if span_ms > DURATION_MAX_MS:
-        for unit, of_a_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
-            if abs(at_ms // of_a_ms - now_ms) <= DURATION_MAX_MS:
-                raise ValueError(_in_other_unit(unit, at_ms // of_a_ms))
+    remaining_ms = max(0, at_ms - math.floor(now_ms))
+    if remaining_ms > DURATION_MAX_MS:
+        for unit, units_per_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
+            if abs(at_ms // units_per_ms - now_ms) <= DURATION_MAX_MS:
+                raise ValueError(_wrong_unit_message(unit, at_ms // units_per_ms))
         raise ValueError("as milliseconds since 1970, this is more than ten years away")
     # A timestamp in seconds reads as January 1970, so the job would silently run at once. Such a date is never
     # intended.
     if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= DURATION_MAX_MS:
-        raise ValueError(_in_other_unit("seconds", at_ms * 1000))
-    return span_ms
+        raise ValueError(_wrong_unit_message("seconds", at_ms * 1000))
+    return remaining_ms
 
 
 def time_left_ms(until: object, now_ms: float) -> int:
@@ -196,7 +196,7 @@ def time_left_ms(until: object, now_ms: float) -> int:
     Raises:
         ValueError: The value is not a deadline, has passed, or is more than ten years away.
     """
-    left_ms = span_ms(until) if isinstance(until, timedelta) else until_ms(instant_ms(until), now_ms)
+    left_ms = duration_ms(until) if isinstance(until, timedelta) else until_ms(timestamp_ms(until), now_ms)
     if not left_ms:
         raise ValueError("this time has already passed")
     return left_ms
@@ -252,18 +252,18 @@ def _text(value: object) -> str:
 
 
 def _one_of(*choices: str) -> Callable[[object], str]:
-    def read(value: object) -> str:
+    def parse(value: object) -> str:
         if not isinstance(value, str) or value not in choices:
             raise ValueError(f"expected one of {', '.join(repr(choice) for choice in choices)}")
         return value
 
-    return read
+    return parse
 
 
 def _timeout_ms(value: object) -> int | None:
     if value is None:
         return None
-    timeout_ms = span_ms(value)
+    timeout_ms = duration_ms(value)
     if not timeout_ms:
         raise ValueError("must be more than 0, or None for no timeout")
     return timeout_ms
@@ -290,11 +290,11 @@ def _backups(value: object) -> int | None:
 
 
 def _exceptions(value: object) -> tuple[type[Exception], ...]:
-    several = isinstance(value, tuple | list | set | frozenset)
-    given = tuple(cast("tuple[object, ...]", value)) if several else (value,)
-    if not given or not all(isinstance(it, type) and issubclass(it, Exception) for it in given):
+    is_collection = isinstance(value, tuple | list | set | frozenset)
+    classes = tuple(cast("tuple[object, ...]", value)) if is_collection else (value,)
+    if not classes or not all(isinstance(item, type) and issubclass(item, Exception) for item in classes):
         raise ValueError("expected an exception class or a tuple of them, such as (ConnectionError, TimeoutError)")
-    return cast("tuple[type[Exception], ...]", given)
+    return cast("tuple[type[Exception], ...]", classes)
 
 
 def _retry_on(value: object) -> tuple[type[Exception], ...] | None:
@@ -312,7 +312,7 @@ def _cron(value: object) -> str:
 def _max_late_ms(value: object) -> int:
     if value is None:
         return 0
-    late_ms = span_ms(value)
+    late_ms = duration_ms(value)
     if not late_ms:
         raise ValueError("must be more than 0, or None to start a missed run however late it is")
     return late_ms
@@ -322,7 +322,7 @@ def _backoff(value: object) -> Backoff:
     if value is None:
         return Backoff()
     if not isinstance(value, Backoff):
-        first_ms = span_ms(value)
+        first_ms = duration_ms(value)
         return Backoff(first_ms, max_ms=max(first_ms, Backoff().max_ms))
     if not (0 <= value.first_ms <= DURATION_MAX_MS and 0 <= value.max_ms <= DURATION_MAX_MS):
         raise ValueError("first_ms and max_ms must be between 0 and ten years")
@@ -333,7 +333,7 @@ def _backoff(value: object) -> Backoff:
 
 # --- all options of a task ----------------------------------------------------------------------------------------
 
-_READERS: dict[str, Callable[[object], Any]] = {
+_PARSERS: dict[str, Callable[[object], Any]] = {
     "name": name,
     "description": _text,
     "scope": _one_of("any", "all"),
@@ -342,7 +342,7 @@ _READERS: dict[str, Callable[[object], Any]] = {
     "run_on_start": flag,
     "cron": _cron,
     "tz": cron.parse_zone,
-    "jitter": span_ms,
+    "jitter": duration_ms,
     "max_late": _max_late_ms,
     "announce": flag,
     "timeout": _timeout_ms,
@@ -352,25 +352,25 @@ _READERS: dict[str, Callable[[object], Any]] = {
     "discard_on": _discard_on,
     "priority": priority,
     "backups": _backups,
-    "max_running": limits.read_running,
-    "rate": limits.checked_rate,
+    "max_running": limits.parse_running,
+    "rate": limits.validate_rate,
     "in_order": flag,
-    "limits": limits.shared_ones,
+    "limits": limits.parse_shared_limits,
     "delivery": _one_of("at_least_once", "at_most_once"),
     "executor": _one_of("auto", "async", "thread", "process"),
-    "result_ttl": span_ms,
+    "result_ttl": duration_ms,
     "reenqueue_on_error": flag,
     "sensitive": _names,
-    "middleware": middleware.read,
+    "middleware": middleware.parse_middleware,
     "version": _version,
-    "unique": lambda value: unique.read(value, span_ms),
+    "unique": lambda value: unique.parse_unique(value, duration_ms),
 }
 
-NAMES = tuple(_READERS)
+NAMES = tuple(_PARSERS)
 """The names of all task options."""
 
-_OF_SPEC = {
-    **{same: same for same in ("name", "scope", "fixed_rate", "run_on_start", "announce", "priority", "backups")},
+_SPEC_FIELDS = {
+    **{option: option for option in ("name", "scope", "fixed_rate", "run_on_start", "announce", "priority", "backups")},
     "version": "version",
     "unique": "unique",
     "reenqueue_on_error": "reenqueue_on_error",
@@ -382,13 +382,13 @@ _OF_SPEC = {
 }
 
 
-def plain_spelling(word: str) -> str:
+def canonical_name(word: str) -> str:
     """Return the snake_case name of an option, such as `run_at` for `runAt` and `announce` for `toAnnounce`."""
     snake = re.sub(r"(?<=[a-z])[A-Z]", lambda found: f"_{found[0].lower()}", word)
     return _SPECIAL_SPELLINGS.get(snake, snake)
 
 
-def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> dict[str, object]:
+def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: str) -> dict[str, object]:
     """Return the fields under their snake_case names.
 
     Args:
@@ -401,39 +401,39 @@ def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> di
     """
     known = sorted(known)
     found: dict[str, object] = {}
-    for given, value in cast("Mapping[object, object]", fields).items():
-        plain = plain_spelling(given) if isinstance(given, str) else ""
-        if plain not in known:
-            near = _MEANT.get(plain) or closest_match(plain, known)
-            hint = f"did you mean {near}?" if near else f"expected one of {', '.join(known)}"
-            raise ValueError(f"unknown {word} {given!r}; {hint}")
-        if plain in found:
-            raise ValueError(f"{plain} is given twice, also as {given!r}")
-        found[plain] = value
+    for key, value in cast("Mapping[object, object]", fields).items():
+        canonical = canonical_name(key) if isinstance(key, str) else ""
+        if canonical not in known:
+            suggestion = _PREFERRED_SUGGESTIONS.get(canonical) or closest_match(canonical, known)
+            hint = f"did you mean {suggestion}?" if suggestion else f"expected one of {', '.join(known)}"
+            raise ValueError(f"unknown {kind} {key!r}; {hint}")
+        if canonical in found:
+            raise ValueError(f"{canonical} is given twice, also as {key!r}")
+        found[canonical] = value
     return found
 
 
-def misspelt(word: str) -> str | None:
+def suggest_option(word: str) -> str | None:
     """Return the option of which an attribute name is probably a typo, or None."""
-    plain = plain_spelling(word)
-    if plain in NAMES:
-        return plain if plain != word else None
-    return closest_match(plain, [it for it in NAMES if it not in _LIKE_PLAIN_WORDS], _NEAR_ENOUGH)
+    canonical = canonical_name(word)
+    if canonical in NAMES:
+        return canonical if canonical != word else None
+    return closest_match(canonical, [option for option in NAMES if option not in _NEVER_SUGGESTED], _TYPO_SIMILARITY)
 
 
-def read(field: str, value: object, place: str) -> Any:
+def parse_option(field: str, value: object, label: str) -> Any:
     """Parse one task option.
 
     Raises:
         TaskInvalid: The value is invalid. The message starts with `label` and names the option.
     """
     try:
-        return _READERS[field](value)
+        return _PARSERS[field](value)
     except ValueError as error:
-        raise TaskInvalid(f"{place}: {field}={_shown(value)}: {error}") from None
+        raise TaskInvalid(f"{label}: {field}={_short_repr(value)}: {error}") from None
 
 
-def define(fields: Mapping[str, object], place: str) -> Definition:
+def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition:
     """Parse all options of a task, using the default for each one that is missing.
 
     Args:
@@ -443,24 +443,24 @@ def define(fields: Mapping[str, object], place: str) -> Definition:
     Raises:
         TaskInvalid: An option is invalid, or two options conflict.
     """
-    values = {field: read(field, value, place) for field, value in fields.items()}
+    values = {field: parse_option(field, value, label) for field, value in fields.items()}
     if "name" not in values:
-        raise TaskInvalid(f"{place}: name is missing")
-    _refuse_contradictions(values, place)
+        raise TaskInvalid(f"{label}: name is missing")
+    _check_conflicts(values, label)
     if fields.get("frequency") in _MAYBE_SECONDS:
         period_ms = values["frequency"]
         _log.warning(
-            "! %s: frequency=%s runs the task every %s ms; %s", place, period_ms, period_ms, _instead_of(period_ms)
+            "! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, _seconds_hint(period_ms)
         )
     once = values.get("delivery") == "at_most_once"
     expression = values.get("cron")
     spec = TaskSpec(
-        **{ours: values[field] for field, ours in _OF_SPEC.items() if field in values},
+        **{spec_field: values[field] for field, spec_field in _SPEC_FIELDS.items() if field in values},
         once=once,
         cron=f"{expression} {values.get('tz', 'UTC')}" if expression else "",
-        limits=limits.of_options(values, place),
+        limits=limits.limits_from_options(values, label),
     )
-    return Definition(
+    return TaskDefinition(
         spec,
         values.get("description", ""),
         values.get("timeout"),
@@ -473,34 +473,36 @@ def define(fields: Mapping[str, object], place: str) -> Definition:
     )
 
 
-def _refuse_contradictions(values: Mapping[str, Any], place: str) -> None:
+def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
     if values.get("delivery") == "at_most_once" and values.get("retries"):
         raise TaskInvalid(
-            f"{place}: delivery='at_most_once' never runs a job twice, so it cannot be combined with "
+            f"{label}: delivery='at_most_once' never runs a job twice, so it cannot be combined with "
             f"retries={values['retries']}: remove one of them"
         )
     if values.get("retry_on") and not values.get("retries"):
-        raise TaskInvalid(f"{place}: retry_on has no effect with retries=0: set retries too")
+        raise TaskInvalid(f"{label}: retry_on has no effect with retries=0: set retries too")
     if values.get("cron"):
-        both = next((it for it in ("frequency", "fixed_rate", "run_on_start") if values.get(it)), None)
-        if both is not None:
-            raise TaskInvalid(f"{place}: {both} cannot be combined with cron: remove one of them")
+        conflicting = next(
+            (option for option in ("frequency", "fixed_rate", "run_on_start") if values.get(option)), None
+        )
+        if conflicting is not None:
+            raise TaskInvalid(f"{label}: {conflicting} cannot be combined with cron: remove one of them")
     else:
-        alone = next((it for it in ("tz", "jitter", "max_late") if it in values), None)
-        if alone is not None:
-            raise TaskInvalid(f"{place}: {alone} requires cron")
-    limit = next((it for it in ("max_running", "rate", "in_order", "limits") if values.get(it)), None)
+        needs_cron = next((option for option in ("tz", "jitter", "max_late") if option in values), None)
+        if needs_cron is not None:
+            raise TaskInvalid(f"{label}: {needs_cron} requires cron")
+    limit = next((option for option in ("max_running", "rate", "in_order", "limits") if values.get(option)), None)
     if values.get("scope") == "all" and limit is not None:
-        raise TaskInvalid(f"{place}: {limit} cannot be combined with scope='all': remove one of them")
+        raise TaskInvalid(f"{label}: {limit} cannot be combined with scope='all': remove one of them")
     if values.get("unique") and (values.get("frequency") or values.get("cron")):
-        raise TaskInvalid(f"{place}: a periodic task already runs once per period: remove unique")
+        raise TaskInvalid(f"{label}: a periodic task already runs once per period: remove unique")
     if values.get("backups") == 0 and (values.get("frequency") or values.get("cron")):
         raise TaskInvalid(
-            f"{place}: backups=0 is not allowed for a periodic task, because without a replica a node failure "
+            f"{label}: backups=0 is not allowed for a periodic task, because without a replica a node failure "
             "could skip a run or repeat it: remove backups, or set it to 1 or 2"
         )
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 100 else f"{text[:100]}..."

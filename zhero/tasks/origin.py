@@ -21,13 +21,13 @@ _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much fas
 
 
 @functools.lru_cache(maxsize=128)
-def _respelt(*fields: str) -> tuple[str, ...]:
+def _normalize_names(*fields: str) -> tuple[str, ...]:
     """Return the snake_case names of a draft's fields. Cached, because a program reuses a few sets of names.
 
     Raises:
         ValueError: A field is unknown, or is given in both spellings.
     """
-    return tuple(options.respelt(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
+    return tuple(options.normalize_names(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
 
 
 class Draft:
@@ -58,13 +58,13 @@ class Draft:
     def __init__(self, hub: Channel, find: Callable[[str], Task | None], fields: Mapping[str, object]) -> None:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
-            what = type(fields).__name__
-            raise ParamsInvalid(f"expected a dict with the job's name and params, not a {what}{hint}")
+            type_name = type(fields).__name__
+            raise ParamsInvalid(f"expected a dict with the job's name and params, not a {type_name}{hint}")
         try:
-            given: dict[str, Any] = dict(zip(_respelt(*fields), fields.values(), strict=True))
+            job_fields: dict[str, Any] = dict(zip(_normalize_names(*fields), fields.values(), strict=True))
         except ValueError as error:
             raise ParamsInvalid(str(error)) from None
-        name, params = given.pop("name", None), given.pop("params", None)
+        name, params = job_fields.pop("name", None), job_fields.pop("params", None)
         if not isinstance(name, str) or not name:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
         task = find(name)
@@ -75,13 +75,13 @@ class Draft:
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
-        self._options = internals(task).job_options.of_task.given(**given)
+        self._options = internals(task).job_options.task_defaults.updated(**job_fields)
         if self._options.run_at_ms is not None:
             self._options.delay_ms(hub.wall_ms())
         try:
             self._data = encode_params(hub, name, values)
         except ParamsInvalid:
-            with internals(task).hiding(values):
+            with internals(task).redacting_errors(values):
                 raise
         self._job: Job[Any] | None = None
 
@@ -111,8 +111,8 @@ class Draft:
         params = decode(self._data)
         if not internals(self._task).is_async:
             return await asyncio.to_thread(internals(self._task).call, params, self._hub)
-        made = internals(self._task).call(params, self._hub)
-        return await made if inspect.isawaitable(made) else made
+        result = internals(self._task).call(params, self._hub)
+        return await result if inspect.isawaitable(result) else result
 
     async def cancel(self) -> bool:
         """Cancel the job that this draft enqueued last.

@@ -25,7 +25,7 @@ from ..runtime import cron
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class RuntimeSchedule:
     """A runtime schedule, as stored in the arguments of its job. Timestamps are milliseconds since the Unix epoch.
 
     Attributes:
@@ -58,7 +58,7 @@ class Order:
     params_were_stored: bool = False
 
     @classmethod
-    def of(cls, params: Mapping[str, Any]) -> Order:
+    def from_params(cls, params: Mapping[str, Any]) -> RuntimeSchedule:
         """Read a schedule from the arguments of its job, ignoring fields that later versions have added."""
         return cls(**{name: value for name, value in params["order"].items() if name in cls.__slots__})
 
@@ -67,19 +67,19 @@ class Order:
         return {"order": asdict(self)}
 
     @property
-    def bare(self) -> Order:
+    def without_progress(self) -> RuntimeSchedule:
         """A copy with only the fields that `Node.plan` sets, for comparing two schedules."""
         return replace(self, at_ms=0, done=0, last="", paused=False, params_were_stored=False)
 
-    def after(self, instant_ms: int) -> int | None:
+    def next_time_after(self, time_ms: int) -> int | None:
         """Return the first due time after `time_ms`, or None if the schedule ends before then."""
         if self.cron:
-            found = cron.next_occurrence_ms(self.cron, instant_ms)
+            found = cron.next_occurrence_ms(self.cron, time_ms)
         else:
-            found = self.at_ms + max(0, (instant_ms - self.at_ms) // self.every_ms + 1) * self.every_ms
+            found = self.at_ms + max(0, (time_ms - self.at_ms) // self.every_ms + 1) * self.every_ms
         return found if found is not None and (not self.until_ms or found <= self.until_ms) else None
 
-    def latest(self, now_ms: int) -> int:
+    def latest_due_time(self, now_ms: int) -> int:
         """Return the latest due time from `at_ms` up to `now_ms`. Earlier missed times are skipped."""
         until_ms = min(now_ms, self.until_ms or now_ms)
         if not self.cron:
@@ -89,7 +89,7 @@ class Order:
         )
         return self.at_ms if found is None else found
 
-    def next(self, instant_ms: int, last: str, ran: bool) -> Order | None:
+    def successor(self, time_ms: int, last: str, ran: bool) -> RuntimeSchedule | None:
         """Return the schedule's state after the due time `time_ms`, or None if the schedule has ended.
 
         Args:
@@ -97,16 +97,16 @@ class Order:
             last: The id of the most recently enqueued job.
             ran: Whether a job was enqueued for `time_ms`, rather than skipped.
         """
-        at_ms = self.after(instant_ms)
+        at_ms = self.next_time_after(time_ms)
         done = self.done + (ran and self.times > 0)
         if at_ms is None or 0 < self.times <= done:
             return None
         return replace(self, at_ms=at_ms, last=last, done=done)
 
-    def job_id(self, instant_ms: int) -> str:
+    def job_id(self, time_ms: int) -> str:
         """Return the id of the job that is due at `time_ms`."""
-        at = cron.in_zone(instant_ms, cron.split_zone(self.cron)[1] or "UTC")
-        return f"{self.name} {at.isoformat(timespec='minutes' if self.cron else 'milliseconds')}"
+        local_time = cron.in_zone(time_ms, cron.split_zone(self.cron)[1] or "UTC")
+        return f"{self.name} {local_time.isoformat(timespec='minutes' if self.cron else 'milliseconds')}"
 
     def delay_ms(self, now_ms: int) -> int:
         """Return the delay of the schedule's own job. A paused schedule uses the longest possible delay."""

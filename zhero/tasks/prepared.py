@@ -27,7 +27,7 @@ class PreparedJob:
         self.name = task.name
         self._task = task
         self._node = node
-        with internals(task).hiding(params):
+        with internals(task).redacting_errors(params):
             try:
                 self._data = encode_params(self.node, self.name, params)
             except NotBound:  # A node may still start before the enqueue; it then checks the size.

@@ -29,20 +29,20 @@ class HasTasks(Protocol):
     def set_tasks(self, tasks: Iterable[Any]) -> None: ...
 
 
-def replace_older(new: Task, function: Callable[..., Any]) -> None:
+def replace_redefined_task(new: Task, function: Callable[..., Any]) -> None:
     """Install `new` on every running node whose task of that name is an earlier definition of `function`."""
     for node in list(running_nodes):
         tasks = node.tasks if isinstance(node, HasTasks) else {}
         old = tasks.get(new.name)
-        if old is not None and _is_again(function, getattr(old, "__wrapped__", None)):
-            node.set_tasks([new if it is old else it for it in tasks.values()])  # type: ignore[attr-defined]
+        if old is not None and _is_redefinition(function, getattr(old, "__wrapped__", None)):
+            node.set_tasks([new if existing is old else existing for existing in tasks.values()])  # type: ignore[attr-defined]
             _log.info("task redefined task=%s: its next job runs the new code", new.name)
 
 
-def _is_again(new: object, old: object) -> bool:
-    new, old = (inspect.unwrap(it) if callable(it) else it for it in (new, old))
+def _is_redefinition(new: object, old: object) -> bool:
+    new, old = (inspect.unwrap(function) if callable(function) else function for function in (new, old))
     if new is old or not (isinstance(new, FunctionType) and isinstance(old, FunctionType)):
         return False
     # A nested function is created on every call of the outer one, so a second one is not a redefinition.
-    is_same_place = new.__globals__ is old.__globals__ and new.__qualname__ == old.__qualname__
-    return is_same_place and "<locals>" not in new.__qualname__
+    has_same_name = new.__globals__ is old.__globals__ and new.__qualname__ == old.__qualname__
+    return has_same_name and "<locals>" not in new.__qualname__

@@ -27,8 +27,8 @@ from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..errors import ParamsInvalid
 from ..spelling import closest_match
-from .functions import form_of
-from .typed import guessed, read_as, refuses_strings
+from .functions import parameters_of
+from .typed import guess_value, parse_as, refuses_strings
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -52,11 +52,11 @@ class Signature:
     __slots__ = (
         "_by_position",
         "_names",
-        "_never_given",
-        "_open",
         "_positional",
         "_required",
-        "_rest",
+        "_takes_any",
+        "_unreachable",
+        "_var_positional",
         "adapter",
         "defaults",
         "takes_api",
@@ -65,10 +65,10 @@ class Signature:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         try:
-            form = form_of(function)
+            parameter_list = parameters_of(function)
         except (TypeError, ValueError) as error:
             raise ValueError(f"cannot inspect its parameters: {error}") from error
-        parameters = list(form.parameters)
+        parameters = list(parameter_list.parameters)
         scope = scope_of(function)
         self.takes_api = _begins_with(parameters, "api")
         if self.takes_api:
@@ -80,44 +80,54 @@ class Signature:
             del parameters[0]
         self.takes_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
         # `*args` together with `**kwargs` usually belongs to a decorator that forwards its arguments.
-        if any(it.kind is Parameter.VAR_KEYWORD for it in parameters):
-            parameters = [it for it in parameters if it.kind is not Parameter.VAR_POSITIONAL]
+        if any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters):
+            parameters = [parameter for parameter in parameters if parameter.kind is not Parameter.VAR_POSITIONAL]
         self.adapter = FunctionAdapter(function, parameters.copy(), self.takes_dict)
-        self._never_given: set[str] = set()
+        self._unreachable: set[str] = set()
         if self.takes_dict:
             del parameters[0]
-            extra = next((it.name for it in parameters if _is_required(it)), None)
+            extra = next((parameter.name for parameter in parameters if _is_required(parameter)), None)
             if extra is not None:
                 hint = "return or raise instead of using a callback" if extra == "next" else "read it from params"
                 raise ValueError(f"all arguments are passed in params, so {extra} would never be passed; {hint}")
-            self._never_given = {it.name for it in parameters}
+            self._unreachable = {parameter.name for parameter in parameters}
             parameters = []
-        nameless = next((it.name for it in parameters if it.kind is Parameter.POSITIONAL_ONLY), None)
-        if nameless is not None:
-            raise ValueError(f"arguments are passed by name, but {nameless} is positional-only: remove the '/'")
-        self._rest = next((it.name for it in parameters if it.kind is Parameter.VAR_POSITIONAL), "")
-        self._by_position = form.by_position or bool(self._rest)
-        self._positional = {it.name: it.default for it in parameters if it.kind is Parameter.POSITIONAL_OR_KEYWORD}
-        self.defaults = {it.name: it.default for it in parameters if it.default is not Parameter.empty}
-        self._names = {it.name for it in parameters if it.kind is not Parameter.VAR_KEYWORD}
-        self._required = dict.fromkeys(it.name for it in parameters if _is_required(it)).keys()
-        self._open = self.takes_dict or any(it.kind is Parameter.VAR_KEYWORD for it in parameters)
+        positional_only = next(
+            (parameter.name for parameter in parameters if parameter.kind is Parameter.POSITIONAL_ONLY), None
+        )
+        if positional_only is not None:
+            raise ValueError(f"arguments are passed by name, but {positional_only} is positional-only: remove the '/'")
+        self._var_positional = next(
+            (parameter.name for parameter in parameters if parameter.kind is Parameter.VAR_POSITIONAL), ""
+        )
+        self._by_position = parameter_list.by_position or bool(self._var_positional)
+        self._positional = {
+            parameter.name: parameter.default
+            for parameter in parameters
+            if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD
+        }
+        self.defaults = {
+            parameter.name: parameter.default for parameter in parameters if parameter.default is not Parameter.empty
+        }
+        self._names = {parameter.name for parameter in parameters if parameter.kind is not Parameter.VAR_KEYWORD}
+        self._required = dict.fromkeys(parameter.name for parameter in parameters if _is_required(parameter)).keys()
+        self._takes_any = self.takes_dict or any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
 
-    def added_to(self, definition: Definition) -> Definition:
+    def add_parameters_to(self, definition: Definition) -> Definition:
         """Return the definition with the names of this function's parameters."""
         return definition._replace(
             required=tuple(sorted(self._required)),
             optional=tuple(sorted(self._names - self._required)),
-            takes_any=self._open,
+            takes_any=self._takes_any,
             has_signature=True,
         )
 
-    def unknown(self, names: Sequence[str]) -> str | None:
+    def describe_unknown(self, names: Sequence[str]) -> str | None:
         """Return an error message for the first name that the function does not accept, or None if it accepts all."""
         for name in names:
-            if name not in self._names and not self._open:
-                near = closest_match(name, self._names)
-                hint = f"; did you mean {near!r}?" if near else ""
+            if name not in self._names and not self._takes_any:
+                suggestion = closest_match(name, self._names)
+                hint = f"; did you mean {suggestion!r}?" if suggestion else ""
                 return f"the function has no parameter {name!r}{hint}"
         return None
 
@@ -128,10 +138,10 @@ class Signature:
             ParamsInvalid: The arguments do not match the function. The message names `task`.
         """
         fits = not args and self._required <= kwargs.keys() <= self._names
-        params = kwargs if fits else self.bound(task, args, kwargs)
+        params = kwargs if fits else self.bind(task, args, kwargs)
         return params if self.adapter.is_plain else self.adapter.dump_params(task, params)
 
-    def bound(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def bind(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Bind the arguments of a call to parameter names, without checking or converting their values."""
         if not args:
             if self.takes_dict and "params" in kwargs:
@@ -146,9 +156,9 @@ class Signature:
             params = dict(zip(self._positional, args, strict=False))
             count = len(self._positional)
             if len(args) > count:
-                if not self._rest:
+                if not self._var_positional:
                     raise ParamsInvalid(f"task {task}: takes {count} positional arguments, got {len(args)}")
-                params[self._rest] = list(args[count:])
+                params[self._var_positional] = list(args[count:])
             for key in kwargs:
                 if key in params:
                     raise ParamsInvalid(f"task {task}: {key!r} is given twice")
@@ -177,14 +187,14 @@ class Signature:
         }
         for name, text in {**strings, **texts}.items():
             try:
-                params[name] = read_as(*hints[name], text) if name in hints else guessed(text)
+                params[name] = parse_as(*hints[name], text) if name in hints else guess_value(text)
             except ValueError as error:
                 raise ParamsInvalid(f"task {task}: argument {name!r}: {error}, which its annotation requires") from None
         return params
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the job's arguments for a call that passes the whole dict as the keyword argument `params`."""
-        wrong = next((name for name in kwargs if name in self._never_given), None)
+        wrong = next((name for name in kwargs if name in self._unreachable), None)
         if wrong is not None:
             raise ParamsInvalid(
                 f"task {task}: all arguments are passed in params, so {wrong!r} cannot be passed separately: put it "
@@ -209,15 +219,15 @@ class Signature:
                 continue
             if not isinstance(key, str):
                 raise ParamsInvalid(f"task {task}: the argument name {key!r} is not a string")
-            if not self._open or (key == "api" and self.takes_api and not self.takes_dict):
-                near = closest_match(key, self._names)
-                hint = f"; did you mean {near!r}?" if near else ""
+            if not self._takes_any or (key == "api" and self.takes_api and not self.takes_dict):
+                suggestion = closest_match(key, self._names)
+                hint = f"; did you mean {suggestion!r}?" if suggestion else ""
                 raise ParamsInvalid(f"task {task}: unexpected argument {key!r}{hint}")
         for name in self._required:
             if name not in params:
                 raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
 
-    def all_sent(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    def dump_batch(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Check the arguments of several jobs, and convert their values to plain data.
 
         Raises:
@@ -233,46 +243,46 @@ class Signature:
             sent.append(self.adapter.dump_params(task, dict(params)))
         return sent
 
-    def caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
+    def make_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that takes a job's decoded arguments and calls the function, with `api` if it takes it."""
         self.adapter.read_annotations()
-        call, loaded = self._caller(function, api), self.adapter.load_params
+        call, loaded = self._make_raw_caller(function, api), self.adapter.load_params
         return call if self.adapter.is_plain else lambda params: call(loaded(params))
 
-    def runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
+    def make_runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable like that of `make_caller`, which also converts the (awaited) result to plain data."""
-        call, dumped = self.caller(function, api), self.adapter.dump_result
+        call, dumped = self.make_caller(function, api), self.adapter.dump_result
         if self.adapter.is_result_plain:
             return call
 
-        async def awaited(made: Awaitable[Any]) -> Any:
-            return dumped(await made)
+        async def await_result(result: Awaitable[Any]) -> Any:
+            return dumped(await result)
 
         def run(params: dict[str, Any]) -> Any:
-            made = call(params)
-            return awaited(made) if inspect.isawaitable(made) else dumped(made)
+            result = call(params)
+            return await_result(result) if inspect.isawaitable(result) else dumped(result)
 
         return run
 
-    def _caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
+    def _make_raw_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         first = (api,) if self.takes_api else ()
         if self.takes_dict:
             return lambda params: function(*first, params)
         if self._by_position:
-            return lambda params: function(*first, *self._taken_by_position(params), **params)
+            return lambda params: function(*first, *self._pop_positional(params), **params)
         if first:
             return lambda params: function(api, **params)
         return lambda params: function(**params)
 
-    def _taken_by_position(self, params: dict[str, Any]) -> list[Any]:
+    def _pop_positional(self, params: dict[str, Any]) -> list[Any]:
         """Remove and return the leading arguments that can be passed by position without a gap."""
-        rest = params.pop(self._rest, ())
-        taken: list[Any] = []
+        rest = params.pop(self._var_positional, ())
+        positional: list[Any] = []
         for name, default in self._positional.items():
             if name not in params and not rest:
                 break
-            taken.append(params.pop(name, default))
-        return [*taken, *rest]
+            positional.append(params.pop(name, default))
+        return [*positional, *rest]
 
 
 def _begins_with(parameters: list[Parameter], name: str) -> bool:

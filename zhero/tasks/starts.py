@@ -15,11 +15,11 @@ from ..core.limits import PRIORITY_MAX
 from ..errors import NotBound
 from .decorator import task
 from .job import Channel, enqueue_all, enqueue_soon
-from .limits import TAKE, Limit
+from .limits import TAKE_TASK_PREFIX, Limit
 from .task import Task
 
 
-class Starts:
+class NodePermitSource:
     """A source of permits for one limit, which enqueues the empty jobs through one node."""
 
     def __init__(self, node: Channel, limit: str) -> None:
@@ -35,30 +35,30 @@ class Starts:
     async def take(self, cost: int) -> None:
         """Wait until the limit has allowed `cost` starts."""
         no_params: dict[str, Any] = {}
-        for job in await enqueue_all(self._channel(), f"{TAKE}{self._limit}", [no_params] * cost):
+        for job in await enqueue_all(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", [no_params] * cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
         """Block the calling thread until the limit has allowed `cost` starts."""
-        until_s = None if timeout is None else time.monotonic() + timeout
-        for job in [enqueue_soon(self._channel(), f"{TAKE}{self._limit}", {}) for _ in range(cost)]:
-            job.result_sync(None if until_s is None else max(0, until_s - time.monotonic()))
+        deadline_s = None if timeout is None else time.monotonic() + timeout
+        for job in [enqueue_soon(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", {}) for _ in range(cost)]:
+            job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
 
 
-def starts_of(tasks: Iterable[Task]) -> dict[str, Task]:
+def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
     """Return an empty task for each shared limit of the given tasks, by task name."""
-    return {f"{TAKE}{limit.name}": _start_of(limit) for it in tasks for limit in it.limits}
+    return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for owner in tasks for limit in owner.limits}
 
 
 def _start_of(limit: Limit) -> Task:
     async def begin() -> None:
         """Count one call of Limit.take() against the limit."""
 
-    return task(name=f"{TAKE}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
+    return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 
 
-def take_at(node: Channel, tasks: Iterable[Task]) -> None:
+def bind_limits(node: Channel, tasks: Iterable[Task]) -> None:
     """Make `Limit.take` use this node for all shared limits of the given tasks."""
-    for it in tasks:
-        for limit in it.limits:
-            limit.starts = Starts(node, limit.name)
+    for owner in tasks:
+        for limit in owner.limits:
+            limit.starts = NodePermitSource(node, limit.name)

@@ -31,17 +31,17 @@ from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import RUNNING, Backoff, Handler, TaskSource
 from ..views.redaction import HIDDEN, Veil
 from . import options
-from .failures import judged
+from .failures import with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .inline import run_inline
 from .job import NO_OPTIONS, Channel, Job, JobOptions, encode_params, enqueue_all, enqueue_encoded, enqueue_soon
-from .limits import Limit, with_params
-from .middleware import Around, around_enqueues, surrounded
-from .options import Definition, Delivery, Executor
+from .limits import Limit, with_param_limits
+from .middleware import MiddlewareLike, enqueue_middleware, with_middleware
+from .options import Delivery, Executor, TaskDefinition
 from .signature import Signature
 from .unique import Unique, with_defaults
-from .unique import read as read_unique
+from .unique import parse_unique as read_unique
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -49,14 +49,14 @@ C_co = TypeVar("C_co", covariant=True)
 
 Async = Coroutine[Any, Any, R]
 
-_CHOOSE = "task.on(node).enqueue(...)"
+BIND_HINT = "task.on(node).enqueue(...)"
 """How to choose a node explicitly, for error messages."""
 
 running_nodes: list[Channel] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
 
 
-def node_for(what: str, instead: str) -> Channel:
+def default_node(subject: str, hint: str) -> Channel:
     """Return the node of the current job or, outside a job, the only node that is running in this process.
 
     Args:
@@ -72,19 +72,19 @@ def node_for(what: str, instead: str) -> Channel:
     if len(running_nodes) == 1:
         return running_nodes[0]
     if running_nodes:
-        why = f"{len(running_nodes)} nodes are running in this process; choose one"
+        problem = f"{len(running_nodes)} nodes are running in this process; choose one"
     else:
-        why = "no node is running in this process; start one (`async with zhero.Node(tasks=...)`) or use a client"
-    raise NotBound(f"{what}: {why}: {instead}")
+        problem = "no node is running in this process; start one (`async with zhero.Node(tasks=...)`) or use a client"
+    raise NotBound(f"{subject}: {problem}: {hint}")
 
 
-class Runs(Protocol[P, C_co]):
+class HasRun(Protocol[P, C_co]):
     """An object with a `run` method, from which type checkers infer a task's parameters and result."""
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
-class RunsAsOrigin(Protocol[C_co]):
+class HasApiParamsRun(Protocol[C_co]):
     """An object whose `run` method takes the node and one dict of arguments: `run(api, params)`."""
 
     # `Never` lets `api` be annotated with any type.
@@ -100,7 +100,7 @@ def internals(task: TaskInternals) -> TaskInternals:
     return task.__zhero__ or task
 
 
-class _Computed(Generic[R]):
+class _OverridableProperty(Generic[R]):
     """A read-only property that an instance can override by assigning an attribute of the same name."""
 
     def __init__(self, getter: Callable[[Any], R]) -> None:
@@ -124,32 +124,32 @@ class TaskInternals:
 
     __zhero__: TaskInternals | None = None  # See `internals`.
     _instance: TaskInternals | None = None  # The inverse of `__zhero__`: the instance whose state this object holds.
-    _definition: Definition
+    _definition: TaskDefinition
     _signature: Signature
     _function: Callable[..., Any]
-    _home: Any
+    _declaration: Any
     _mode: Literal["async", "thread", "process"]
     _hub: Channel | None = None
     _job_options: JobOptions = NO_OPTIONS
 
-    @_Computed
+    @_OverridableProperty
     def spec(self) -> TaskSpec:
         """The description of this task that is sent to the other members."""
         task = internals(self)
-        spec = with_params(task._definition.spec, task._signature)
+        spec = with_param_limits(task._definition.spec, task._signature)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
 
-    @_Computed
-    def definition(self) -> Definition:
+    @_OverridableProperty
+    def definition(self) -> TaskDefinition:
         """The parsed options. Only copies made by `options` and `on` share this object."""
         return internals(self)._definition
 
-    @_Computed
+    @_OverridableProperty
     def job_options(self) -> JobOptions:
         """The options for the jobs of this task, including those set with `options`."""
         return internals(self)._job_options
 
-    @_Computed
+    @_OverridableProperty
     def is_async(self) -> bool:
         """True if the task's function is a coroutine function."""
         return is_coroutine_function(internals(self)._function)
@@ -177,7 +177,7 @@ class TaskInternals:
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Check the arguments of several jobs against the function, and convert their values to plain data."""
         task = internals(self)
-        return task._signature.all_sent(task.name, batch)
+        return task._signature.dump_batch(task.name, batch)
 
     def bound_params(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Bind the arguments of a call to parameter names, without converting their values.
@@ -186,7 +186,7 @@ class TaskInternals:
             ParamsInvalid: The arguments do not match the function.
         """
         task = internals(self)
-        return task._signature.bound(task.name, args, dict(kwargs))
+        return task._signature.bind(task.name, args, dict(kwargs))
 
     def sent_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Convert argument values to plain data, without checking that all required arguments are present.
@@ -196,7 +196,7 @@ class TaskInternals:
         """
         task = internals(self)
         adapter = task._signature.adapter
-        with task.hiding(params):
+        with task.redacting_errors(params):
             return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def first_param(self) -> str:
@@ -218,7 +218,7 @@ class TaskInternals:
             ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
         """
         task = internals(self)
-        unknown = task._signature.unknown([*params])
+        unknown = task._signature.describe_unknown([*params])
         if unknown is not None:
             raise ParamsInvalid(f"task {task.name}: {unknown}")
         task.refuse_sensitive(params, "a pause")
@@ -233,7 +233,7 @@ class TaskInternals:
             shown: The object that would display them, such as "a schedule", for the error message.
         """
         task = internals(self)
-        hidden = next((it for it in params if it in task._definition.spec.sensitive), None)
+        hidden = next((name for name in params if name in task._definition.spec.sensitive), None)
         if hidden is not None:
             raise ParamsInvalid(
                 f"task {task.name}: {hidden} is sensitive, and the arguments of {shown} are displayed: remove it"
@@ -262,15 +262,15 @@ class TaskInternals:
     def call(self, params: dict[str, Any], api: Any) -> Any:
         """Call the function with decoded arguments, without middleware. `api` is the node, if the function takes it."""
         task = internals(self)
-        return task._signature.caller(task._function, api)(params)
+        return task._signature.make_caller(task._function, api)(params)
 
     def __zhero_call__(self, params: dict[str, Any], api: Any) -> Any:
         """Run a job in a child process, with the task's middleware and retry policy."""
         task = internals(self)
-        definition, runner = task._definition, task._signature.runner(task._function, api)
-        return judged(surrounded(runner, definition.middleware), definition)(params)
+        definition, runner = task._definition, task._signature.make_runner(task._function, api)
+        return with_retry_policy(with_middleware(runner, definition.middleware), definition)(params)
 
-    def handler(self, api: Any, middleware: Sequence[Around] = ()) -> Handler:
+    def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
         """Build the `Handler` with which an executor runs jobs of this task.
 
         Args:
@@ -278,11 +278,11 @@ class TaskInternals:
             middleware: The node's middleware. It is not applied in child processes.
         """
         task = internals(self)
-        definition, runner = task._definition, task._signature.runner(task._function, api)
+        definition, runner = task._definition, task._signature.make_runner(task._function, api)
         return Handler(
             task.name,
             task._mode,
-            judged(surrounded(runner, (*middleware, *definition.middleware)), definition),
+            with_retry_policy(with_middleware(runner, (*middleware, *definition.middleware)), definition),
             definition.timeout_ms,
             definition.retries,
             definition.backoff,
@@ -310,7 +310,7 @@ class TaskInternals:
 
     # --- private ------------------------------------------------------------------------------------------------------
 
-    def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
+    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
         """Validate the function against the options, and store both.
 
         Args:
@@ -322,93 +322,97 @@ class TaskInternals:
         try:
             self._signature = Signature(function)
         except ValueError as error:
-            raise TaskInvalid(f"{place}: run: {error}") from None
+            raise TaskInvalid(f"{label}: run: {error}") from None
         if is_generator_function(function):
-            raise TaskInvalid(f"{place}: run: a generator cannot be a task; return a list instead of yielding")
-        unknown = self._signature.unknown(definition.spec.sensitive)
+            raise TaskInvalid(f"{label}: run: a generator cannot be a task; return a list instead of yielding")
+        unknown = self._signature.describe_unknown(definition.spec.sensitive)
         if unknown is not None:
-            raise TaskInvalid(f"{place}: sensitive={definition.spec.sensitive!r}: {unknown}")
+            raise TaskInvalid(f"{label}: sensitive={definition.spec.sensitive!r}: {unknown}")
         self._signature.adapter.sensitive = definition.spec.sensitive
-        compared = None if definition.spec.unique is None else self._signature.unknown(definition.spec.unique.by)
-        if compared is not None:
-            raise TaskInvalid(f"{place}: unique: {compared}")
-        with_params(definition.spec, self._signature, is_final=False)
-        self.function_name = function_name(home)
+        unknown_key = (
+            None if definition.spec.unique is None else self._signature.describe_unknown(definition.spec.unique.by)
+        )
+        if unknown_key is not None:
+            raise TaskInvalid(f"{label}: unique: {unknown_key}")
+        with_param_limits(definition.spec, self._signature, is_final=False)
+        self.function_name = function_name(declaration)
         code = Code(self.function_name, *identify_code(function), definition.spec.version)
         self._job_options = JobOptions(
             function=self.function_name,
-            around=around_enqueues(definition.middleware),
-            definition=self._signature.added_to(code).text,
+            around=enqueue_middleware(definition.middleware),
+            definition=self._signature.add_parameters_to(code).text,
         )
         self._definition = definition
         self._function = function
-        self._home = home
-        self._mode = self._mode_of(definition.executor, place)
+        self._declaration = declaration
+        self._mode = self._resolve_executor(definition.executor, label)
         self.name = definition.spec.name
-        self.description = definition.description or summary_of(home)
-        unsent = self._signature.adapter.unserializable_result_type()
-        if unsent is not None:
+        self.description = definition.description or summary_of(declaration)
+        unsendable_type = self._signature.adapter.unserializable_result_type()
+        if unsendable_type is not None:
             LOG.warning(
                 "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data",
-                place,
-                unsent,
+                label,
+                unsendable_type,
             )
 
-    def _unique_rule(self, given: object) -> UniqueRule:
+    def _unique_rule(self, value: object) -> UniqueRule:
         """Parse the `unique` argument of `Task.options`.
 
         Raises:
             ParamsInvalid: The value is not a valid deduplication rule for this task.
         """
         try:
-            rule = read_unique(given, options.span_ms)
+            rule = read_unique(value, options.duration_ms)
             if rule is None:
                 raise ValueError("expected True, parameter names or a zhero.Unique")
-            unknown = self._signature.unknown(rule.by)
+            unknown = self._signature.describe_unknown(rule.by)
             if unknown is not None:
                 raise ValueError(unknown)
         except ValueError as error:
-            raise ParamsInvalid(f"task {self.name}: unique={given!r}: {error}") from None
+            raise ParamsInvalid(f"task {self.name}: unique={value!r}: {error}") from None
         if self._definition.spec.is_periodic:
             raise ParamsInvalid(f"task {self.name}: a periodic task already has only one pending run: remove unique")
         return with_defaults(rule, self._signature)
 
-    def _mode_of(self, executor: Executor, place: str) -> Literal["async", "thread", "process"]:
-        place = f"{place}: executor={executor!r}"
+    def _resolve_executor(self, executor: Executor, label: str) -> Literal["async", "thread", "process"]:
+        label = f"{label}: executor={executor!r}"
         if executor == "auto":
             return "async" if self.is_async else "thread"
         if executor == "async" and not wraps_coroutine_function(self._function):
             raise TaskInvalid(
-                f"{place}: a plain function would block the event loop; use 'thread', or write `async def`"
+                f"{label}: a plain function would block the event loop; use 'thread', or write `async def`"
             )
         if executor == "thread" and self.is_async:
             raise TaskInvalid(
-                f"{place}: a coroutine function cannot run in a thread; use 'async' or 'process', or write `def`"
+                f"{label}: a coroutine function cannot run in a thread; use 'async' or 'process', or write `def`"
             )
         if executor == "process":
             if self._signature.takes_api:
-                raise TaskInvalid(f"{place}: a child process has no node, so the function cannot take api")
-            if "<" in getattr(self._home, "__qualname__", "<") or inspect.ismethod(self._home):
+                raise TaskInvalid(f"{label}: a child process has no node, so the function cannot take api")
+            if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
                 raise TaskInvalid(
-                    f"{place}: a child process must import the task: define it at the top level of a module"
+                    f"{label}: a child process must import the task: define it at the top level of a module"
                 )
         return executor
 
     def _attach(self, instance: TaskInternals) -> None:
         """Hold the state of an instance of a subclass, and make the instance's `run` check and copy its arguments."""
         self._instance = instance
-        instance.__dict__.update(__zhero__=self, run=functools.wraps(self._function)(functools.partial(self._inline)))
+        instance.__dict__.update(
+            __zhero__=self, run=functools.wraps(self._function)(functools.partial(self._run_inline))
+        )
 
-    def _twin(self) -> Self:
-        twin = object.__new__(type(self))
-        twin.__dict__ = self.__dict__.copy()
+    def _clone(self) -> Self:
+        clone = object.__new__(type(self))
+        clone.__dict__ = self.__dict__.copy()
         if self._instance is not None:
             instance = object.__new__(type(self._instance))
             instance.__dict__ = self._instance.__dict__.copy()
-            twin._attach(instance)
-        return twin
+            clone._attach(instance)
+        return clone
 
-    def _inline(self, *args: Any, **kwargs: Any) -> Any:
+    def _run_inline(self, *args: Any, **kwargs: Any) -> Any:
         api = None
         if self._signature.takes_api:
             # the caller passed `api` explicitly, as the signature of `run` suggests
@@ -417,7 +421,7 @@ class TaskInternals:
             else:
                 api = self._node()
         params = self._signature.params_of(self.name, args, kwargs)
-        with self.hiding(params):
+        with self.redacting_errors(params):
             try:
                 data = encode(params, "params")
                 copy = decode(data)
@@ -427,7 +431,7 @@ class TaskInternals:
         return run_inline(lambda: self.call(copy, api), self.name, data, api or self._hub, sensitive)
 
     @contextlib.contextmanager
-    def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:
+    def redacting_errors(self, *batch: Mapping[str, Any]) -> Generator[None]:
         """Redact the values of sensitive arguments from any `ParamsInvalid` that the block raises."""
         task = internals(self)
         try:
@@ -435,53 +439,53 @@ class TaskInternals:
         except ParamsInvalid as error:
             if not task._definition.spec.sensitive:
                 raise
-            raise task._hidden(error, *batch) from None
+            raise task._redact_error(error, *batch) from None
 
-    def _hidden(self, error: ParamsInvalid, *batch: Mapping[str, Any]) -> ParamsInvalid:
+    def _redact_error(self, error: ParamsInvalid, *batch: Mapping[str, Any]) -> ParamsInvalid:
         """Return a copy of the error without the values of sensitive arguments."""
         sensitive = self._definition.spec.sensitive
         values = {name: [params[name] for params in batch if name in params] for name in sensitive}
         return ParamsInvalid(Veil(values, sensitive).over(str(error)))
 
     def _node(self) -> Channel:
-        return self._hub or node_for(f"task {self.name}", _CHOOSE)
+        return self._hub or default_node(f"task {self.name}", BIND_HINT)
 
     def _source(self) -> TaskSource:
         """Return the module and attribute from which a child process imports this task."""
-        module = sys.modules.get(self._home.__module__)
+        module = sys.modules.get(self._declaration.__module__)
         task = self if self._instance is None else self._instance
-        named = [name for name, value in vars(module).items() if value is task] if module is not None else []
-        is_of_object = inspect.ismethod(self._function) and not isinstance(self._home, type)
-        older = getattr(module, self._home.__qualname__, None)
+        names = [name for name, value in vars(module).items() if value is task] if module is not None else []
+        is_bound_method = inspect.ismethod(self._function) and not isinstance(self._declaration, type)
+        previous = getattr(module, self._declaration.__qualname__, None)
         if (
-            not named
-            and not is_of_object
-            and isinstance(older, TaskInternals)
-            and internals(older)._home is not self._home
+            not names
+            and not is_bound_method
+            and isinstance(previous, TaskInternals)
+            and internals(previous)._declaration is not self._declaration
         ):
             # The task is being redefined, and the module will bind this name to it next.
-            named = [self._home.__qualname__]
-        if not named and is_of_object:
+            names = [self._declaration.__qualname__]
+        if not names and is_bound_method:
             raise TaskInvalid(
                 f"task {self.name}: executor='process': a child process cannot import a bound method: assign the task "
-                f"at the top level of {self._home.__module__}, as in `{self.name} = obj.{self._home.__name__}`"
+                f"at the top level of {self._declaration.__module__}, as in `{self.name} = obj.{self._declaration.__name__}`"
             )
-        if not named and self._signature.takes_dict and not isinstance(self._home, type):
+        if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
             raise TaskInvalid(
                 f"task {self.name}: executor='process': a child process can import only the plain function, which "
                 "takes `params`; decorate it with @zhero.task, or give it named parameters"
             )
         if (
-            not named
+            not names
             and (self._definition.retry_on or self._definition.discard_on or self._definition.middleware)
-            and not isinstance(self._home, type)
+            and not isinstance(self._declaration, type)
         ):
             raise TaskInvalid(
                 f"task {self.name}: executor='process': a child process can import only the plain function, without "
                 "retry_on, discard_on and middleware; decorate it with @zhero.task"
             )
-        attribute = named[0] if named else self._home.__qualname__
-        return TaskSource(self._home.__module__, getattr(module, "__file__", None), attribute, self.name)
+        attribute = names[0] if names else self._declaration.__qualname__
+        return TaskSource(self._declaration.__module__, getattr(module, "__file__", None), attribute, self.name)
 
 
 class Task(TaskInternals):
@@ -572,7 +576,7 @@ class Task(TaskInternals):
     result_ttl: float | timedelta = 60
     reenqueue_on_error: bool = True
     sensitive: Collection[str] = ()
-    middleware: Iterable[Around] = ()
+    middleware: Iterable[MiddlewareLike] = ()
     version: int = 0
     unique: bool | str | Collection[str] | Unique | None = None
     function_name: str
@@ -581,15 +585,15 @@ class Task(TaskInternals):
         super().__init_subclass__(**kwargs)
         if cls.__module__ == __name__:
             return
-        place = f"class {cls.__qualname__}"
+        label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
             if field in options.NAMES:
-                options.read(field, value, place)
+                options.parse_option(field, value, label)
             elif not field.startswith("_") and not callable(value):
-                meant = options.misspelt(field)
-                if meant is not None:
+                suggestion = options.suggest_option(field)
+                if suggestion is not None:
                     raise TaskInvalid(
-                        f"{place}: unknown option {field}; did you mean {meant}? (if not, rename the attribute)"
+                        f"{label}: unknown option {field}; did you mean {suggestion}? (if not, rename the attribute)"
                     )
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
@@ -599,13 +603,13 @@ class Task(TaskInternals):
             TaskInvalid: `run` is missing or an option is invalid. The message names the class and the option.
         """
         task = super().__new__(cls)
-        place = f"class {cls.__qualname__}"
+        label = f"class {cls.__qualname__}"
         if cls.run is Task.run:
-            raise TaskInvalid(f"{place}: run is missing: write `async def run(self, ...)`")
-        said = {field: getattr(cls, field, None) for field in options.NAMES}
-        fields = {field: value for field, value in said.items() if value is not getattr(Task, field, None)}
+            raise TaskInvalid(f"{label}: run is missing: write `async def run(self, ...)`")
+        attributes = {field: getattr(cls, field, None) for field in options.NAMES}
+        fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         state = object.__new__(Task)
-        state._set_up(options.define(fields, place), task.run, cls, place)
+        state._set_up(options.build_definition(fields, label), task.run, cls, label)
         state._attach(task)
         task.name, task.description = state.name, state.description
         if not hasattr(cls, "function_name"):
@@ -624,13 +628,13 @@ class Task(TaskInternals):
         raise NotImplementedError
 
     @overload
-    async def enqueue(self: RunsAsOrigin[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
+    async def enqueue(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
     @overload
-    async def enqueue(self: RunsAsOrigin[R], *args: Any, **kwargs: Any) -> Job[R]: ...
+    async def enqueue(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> Job[R]: ...
     @overload
-    async def enqueue(self: Runs[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    async def enqueue(self: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     @overload
-    async def enqueue(self: Runs[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    async def enqueue(self: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     async def enqueue(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job and wait until the cluster has accepted it.
 
@@ -660,11 +664,13 @@ class Task(TaskInternals):
         task = internals(self)
         name = task.name
         params = task._signature.params_of(name, args, kwargs)
-        node = task._hub or node_for(f"task {name}", _CHOOSE)
+        node = task._hub or default_node(f"task {name}", BIND_HINT)
         try:
             job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
         except ParamsInvalid:
-            with task.hiding(params):  # entered only on error, because a context manager would slow down every enqueue
+            with task.redacting_errors(
+                params
+            ):  # entered only on error, because a context manager would slow down every enqueue
                 raise
         return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 
@@ -688,17 +694,17 @@ class Task(TaskInternals):
                     f"task {task.name}: enqueue_many takes one dict for each job, not a {type(params).__name__}"
                 )
         sent = task.plain_batch(batch)
-        with task.hiding(*sent):
+        with task.redacting_errors(*sent):
             return task.typed(await enqueue_all(task._node(), task.name, sent, task._job_options))
 
     @overload
-    def enqueue_soon(self: RunsAsOrigin[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
+    def enqueue_soon(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
     @overload
-    def enqueue_soon(self: RunsAsOrigin[R], *args: Any, **kwargs: Any) -> Job[R]: ...
+    def enqueue_soon(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> Job[R]: ...
     @overload
-    def enqueue_soon(self: Runs[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    def enqueue_soon(self: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     @overload
-    def enqueue_soon(self: Runs[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    def enqueue_soon(self: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     def enqueue_soon(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job without waiting for the cluster to accept it. Safe to call from any thread.
 
@@ -720,7 +726,7 @@ class Task(TaskInternals):
         try:
             job = enqueue_soon(task._node(), task.name, params, task._job_options)
         except ParamsInvalid:
-            with task.hiding(params):
+            with task.redacting_errors(params):
                 raise
         return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 
@@ -754,17 +760,17 @@ class Task(TaskInternals):
             ParamsInvalid: An option is invalid. The message names it.
         """
         task = internals(self)
-        twin = task._twin()
-        twin._job_options = task._job_options.given(
+        clone = task._clone()
+        clone._job_options = task._job_options.updated(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
         )
         if unique is not None:
-            twin._job_options = replace(twin._job_options, unique=task._unique_rule(unique))
-        if twin._job_options.unique is not None and twin._job_options.key is not None:
+            clone._job_options = replace(clone._job_options, unique=task._unique_rule(unique))
+        if clone._job_options.unique is not None and clone._job_options.key is not None:
             raise ParamsInvalid(
                 f"task {task.name}: id and unique cannot be combined, because the id already deduplicates the job"
             )
-        return cast("Self", twin if twin._instance is None else twin._instance)
+        return cast("Self", clone if clone._instance is None else clone._instance)
 
     def on(self, node: Channel) -> Self:
         """Return a copy of the task that enqueues its jobs through the given node or client.
@@ -772,6 +778,6 @@ class Task(TaskInternals):
         Args:
             node: A `Node` or a `Client`.
         """
-        twin = internals(self)._twin()
-        twin._hub = node
-        return cast("Self", twin if twin._instance is None else twin._instance)
+        clone = internals(self)._clone()
+        clone._hub = node
+        return cast("Self", clone if clone._instance is None else clone._instance)

@@ -19,10 +19,10 @@ from uuid import UUID
 
 from ..codec.annotations import AnnotationScope, alternatives_of, classes_of
 
-_TRUTHS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
-_READERS: dict[type, Callable[[str], Any]] = {
+_BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_PARSERS: dict[type, Callable[[str], Any]] = {
     NoneType: lambda text: {"null": None, "none": None}[text.lower()],
-    bool: lambda text: _TRUTHS[text.lower()],
+    bool: lambda text: _BOOLEANS[text.lower()],
     int: int,
     float: float,
     Decimal: Decimal,
@@ -36,19 +36,19 @@ _READERS: dict[type, Callable[[str], Any]] = {
 """The parser for each type. For a union, the first parser that succeeds wins, so the most permissive come last."""
 
 
-def guessed(text: str) -> Any:
+def guess_value(text: str) -> Any:
     """Parse the text as JSON, or return it unchanged if it is not JSON.
 
     A number that would not be written the same way again stays a string, so that version 1.10 does not become 1.1.
     """
     try:
-        value = json.loads(text, parse_constant=_no_constant)
+        value = json.loads(text, parse_constant=_reject_constant)
     except (ValueError, RecursionError):
         return text
     return text if type(value) in (int, float) and json.dumps(value) != text else value
 
 
-def read_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
+def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
     """Parse the text as the type that the annotation `hint` describes.
 
     Raises:
@@ -62,16 +62,16 @@ def read_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
                     return member.value
         elif issubclass(kind, PurePath):
             return text
-    readers = [reader for kind, reader in _READERS.items() if kind in kinds]
-    if not kinds or len(readers) < len(kinds):  # models, enums and lists are built from plain data later
-        return text if str in kinds else guessed(text)
-    for reader in readers:
+    parsers = [parser for kind, parser in _PARSERS.items() if kind in kinds]
+    if not kinds or len(parsers) < len(kinds):  # models, enums and lists are built from plain data later
+        return text if str in kinds else guess_value(text)
+    for parser in parsers:
         try:
-            return reader(text)
+            return parser(text)
         except (ValueError, KeyError, ArithmeticError):
             continue
     if None in alternatives_of(hint, scope):  # `Literal["auto"] | int` may still accept it
-        return guessed(text)
+        return guess_value(text)
     names = " or ".join("null" if kind is NoneType else kind.__name__ for kind in kinds)
     raise ValueError(f"{text!r} cannot be parsed as {names}")
 
@@ -79,10 +79,10 @@ def read_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether an annotation allows only types that `parse_as` can parse, and `str` is not among them."""
     return all(
-        kind is not None and kind is not str and (kind in _READERS or issubclass(kind, Enum))
+        kind is not None and kind is not str and (kind in _PARSERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)
     )
 
 
-def _no_constant(text: str) -> NoReturn:
+def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not valid JSON")

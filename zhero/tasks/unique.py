@@ -52,7 +52,7 @@ class Unique:
     max_wait: float | timedelta | None = None
 
 
-def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
+def parse_unique(value: object, parse_duration_ms: Callable[[object], int]) -> UniqueRule | None:
     """Parse the `unique` option. Return None if it turns deduplication off.
 
     Args:
@@ -66,47 +66,52 @@ def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
         return None
     if value is True:
         return UniqueRule()
-    said = value if isinstance(value, Unique) else Unique(cast("str", value))
-    if said.then not in get_args(DuplicatePolicy):
-        raise ValueError(f"then={said.then!r}: expected one of {', '.join(map(repr, get_args(DuplicatePolicy)))}")
-    changes = said.then in ("replace", "again")
-    if said.per is not None and changes:
-        raise ValueError(f"per requires then='keep' or 'raise', not then={said.then!r}")
-    if said.max_wait is not None and not changes:
+    unique = value if isinstance(value, Unique) else Unique(cast("str", value))
+    if unique.then not in get_args(DuplicatePolicy):
+        raise ValueError(f"then={unique.then!r}: expected one of {', '.join(map(repr, get_args(DuplicatePolicy)))}")
+    replaces = unique.then in ("replace", "again")
+    if unique.per is not None and replaces:
+        raise ValueError(f"per requires then='keep' or 'raise', not then={unique.then!r}")
+    if unique.max_wait is not None and not replaces:
         raise ValueError("max_wait requires then='replace' or 'again'")
 
-    def read_span(name: str, given: object) -> int:
+    def parse_duration(name: str, given: object) -> int:
         try:
-            read_ms = 0 if given is None else span_ms(given)
+            duration_ms = 0 if given is None else parse_duration_ms(given)
         except ValueError as error:
             raise ValueError(f"{name}={given!r}: {error}") from None
-        if not read_ms and given is not None:
+        if not duration_ms and given is not None:
             raise ValueError(f"{name} must be more than 0, or None")
-        return read_ms
+        return duration_ms
 
-    return UniqueRule(_names(said.by), said.then, read_span("per", said.per), read_span("max_wait", said.max_wait))
+    return UniqueRule(
+        _parse_names(unique.by),
+        unique.then,
+        parse_duration("per", unique.per),
+        parse_duration("max_wait", unique.max_wait),
+    )
 
 
-def _names(value: object) -> tuple[str, ...]:
+def _parse_names(value: object) -> tuple[str, ...]:
     names = (value,) if isinstance(value, str) else value
     if not isinstance(names, tuple | list | set | frozenset):
         raise ValueError("expected True, a parameter name, a tuple of parameter names, or a zhero.Unique")
     given = list(cast("Collection[object]", names))
-    if not all(isinstance(it, str) and it for it in given) or len(given) > UNIQUE_BY_MAX_COUNT:
+    if not all(isinstance(name, str) and name for name in given) or len(given) > UNIQUE_BY_MAX_COUNT:
         raise ValueError(f"expected a tuple of at most {UNIQUE_BY_MAX_COUNT} parameter names")
     return tuple(sorted(set(cast("list[str]", given))))
 
 
 def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
     """Return the rule with the encoded defaults of its parameters, so that an omitted argument equals its default."""
-    told: dict[str, Any] = {}
+    defaults: dict[str, Any] = {}
     for name, default in signature.defaults.items():
         if not rule.by or name in rule.by:
-            told.update(_as_sent(name, default, signature))
-    return replace(rule, defaults=encode(told, "params"))
+            defaults.update(_dump_default(name, default, signature))
+    return replace(rule, defaults=encode(defaults, "params"))
 
 
-def _as_sent(name: str, default: object, signature: Signature) -> Mapping[str, Any]:
+def _dump_default(name: str, default: object, signature: Signature) -> Mapping[str, Any]:
     try:
         plain = signature.adapter.dump_params("", {name: default})
         return plain if len(encode(plain, "params")) <= DEFAULT_MAX_BYTES else {}

@@ -12,7 +12,7 @@ from ..dead_letters import for_each_dead_letter
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
 from ..logger import LOG
-from ..tasks.job import NO_OPTIONS, enqueue_typed
+from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..tasks.task import internals
 from ..views.log import told_by_others
 
@@ -106,7 +106,7 @@ async def _enqueue(hub: Hub, asked: Asked) -> str:
     texts = cast("dict[str, str]", texts)
     found = hub.find_task(name)
     if found is None:
-        return (await enqueue_typed(hub, name, {}, texts, NO_OPTIONS)).id
+        return (await enqueue_from_shell(hub, name, {}, texts, NO_OPTIONS)).id
     return (await hub.enqueue(name, internals(found).read_typed({}, texts))).id
 
 

@@ -168,7 +168,7 @@ def test_decorated_function_receives_arguments_as_in_a_direct_call(
 ) -> None:
     assert function(*args, **kwargs) == result, "the expected result must match a direct call"
     signature = Signature(function)
-    assert signature.caller(function, None)(signature.params_of("it", args, kwargs)) == result
+    assert signature.make_caller(function, None)(signature.params_of("it", args, kwargs)) == result
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def part(name: str, number: int, outcome: Outcome) -> ChildResult:
 
 def test_run_in_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     for given, expected_ms in [(0, 0), (0.0001, 1), (1.5, 1500), (timedelta(microseconds=1), 1)]:
-        assert NO_OPTIONS.given(run_in=given).delay_ms(hub.wall_ms()) == expected_ms
+        assert NO_OPTIONS.updated(run_in=given).delay_ms(hub.wall_ms()) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_run_in_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     ],
 )
 def test_run_at_becomes_a_delay_that_is_never_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
-    assert NO_OPTIONS.given(run_at=run_at).delay_ms(wall_ms) == expected_ms
+    assert NO_OPTIONS.updated(run_at=run_at).delay_ms(wall_ms) == expected_ms
 
 
 NOW_S = 1_800_000_000
@@ -121,7 +121,7 @@ NOW_MS = NOW_S * 1000
 def test_run_at_beyond_ten_years_is_rejected(hub: FakeHub) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(ParamsInvalid, match="ten years"):
-        build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=NOW_MS + DURATION_MAX_MS + 1))
+        build_enqueue(hub, "tick", [{}], NO_OPTIONS.updated(run_at=NOW_MS + DURATION_MAX_MS + 1))
 
 
 @pytest.mark.parametrize(
@@ -141,27 +141,27 @@ def test_run_at_in_wrong_unit_is_rejected_with_correction(
     with pytest.raises(
         ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {intended} or"
     ):
-        build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=run_at))
+        build_enqueue(hub, "tick", [{}], NO_OPTIONS.updated(run_at=run_at))
     assert hub.calls == []
 
 
 @pytest.mark.parametrize("run_at", [0, 1, -1, 3600, 86_400_000, 30 * 86_400_000, NOW_S, NOW_S - 5, NOW_MS - 1])
 def test_run_at_in_the_past_means_now(run_at: float) -> None:
     """Programs often compute it as the last run time, which may be 0, plus a period."""
-    assert NO_OPTIONS.given(run_at=run_at).delay_ms(NOW_MS) == 0
+    assert NO_OPTIONS.updated(run_at=run_at).delay_ms(NOW_MS) == 0
 
 
 @pytest.mark.parametrize("run_in", [NOW_S, NOW_MS, datetime(2030, 1, 1, tzinfo=UTC)])
 def test_timestamp_as_run_in_suggests_run_at(run_in: Any) -> None:
     with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use run_at$"):
-        NO_OPTIONS.given(run_in=run_in)
+        NO_OPTIONS.updated(run_in=run_in)
 
 
 def test_run_in_and_run_at_cannot_be_combined() -> None:
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
-        NO_OPTIONS.given(run_in=1, run_at=5)
+        NO_OPTIONS.updated(run_in=1, run_at=5)
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
-        NO_OPTIONS.given(run_in=1).given(run_at=5)
+        NO_OPTIONS.updated(run_in=1).updated(run_at=5)
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_run_in_and_run_at_cannot_be_combined() -> None:
 )
 def test_invalid_job_option_error_names_the_option(option: str, wrong: Any) -> None:
     with pytest.raises(ParamsInvalid, match=f"^{option}="):
-        NO_OPTIONS.given(**{option: wrong})
+        NO_OPTIONS.updated(**{option: wrong})
 
 
 # --- enqueue ---
@@ -194,7 +194,7 @@ def test_invalid_job_option_error_names_the_option(option: str, wrong: Any) -> N
 
 def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None:
     batch: list[dict[str, Any]] = [{"to": ["ann"]}, {"to": ["bob"]}]
-    call = build_enqueue(hub, "mail", batch, NO_OPTIONS.given(priority=5, announce=False))
+    call = build_enqueue(hub, "mail", batch, NO_OPTIONS.updated(priority=5, announce=False))
     batch[0]["to"].append("changed")
     assert [job for job, _ in call.jobs] == [JobId(1), JobId(2)]
     assert [decode(data) for _, data in call.jobs] == [{"to": ["ann"]}, {"to": ["bob"]}]
@@ -202,7 +202,7 @@ def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None
 
 
 def test_caller_chosen_id_always_maps_to_one_job(hub: FakeHub) -> None:
-    keyed = NO_OPTIONS.given(id="invoice-17")
+    keyed = NO_OPTIONS.updated(id="invoice-17")
     first, second = (build_enqueue(hub, "mail", [{}], keyed) for _ in range(2))
     assert first.jobs == second.jobs == [(keyed_id("mail", "invoice-17"), b"\x80")]
     assert first.keyed
@@ -636,9 +636,9 @@ def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
 def test_derived_job_options_handle_every_field(field: str) -> None:
     said: dict[str, Any] = {field: "something"}
     before = replace(NO_OPTIONS, **said)
-    assert before.given(priority=1) == replace(before, priority=1)
-    assert before.given(announce=True) == replace(before, announce=True)
-    assert before.of_task == (before if field in ("function", "around", "definition") else NO_OPTIONS)
+    assert before.updated(priority=1) == replace(before, priority=1)
+    assert before.updated(announce=True) == replace(before, announce=True)
+    assert before.task_defaults == (before if field in ("function", "around", "definition") else NO_OPTIONS)
 
 
 @pytest.mark.parametrize("wrong", [{"x": bytearray(1)}, {"x": [bytearray(1)]}, {memoryview(b"x"): 1}, {"x": object()}])

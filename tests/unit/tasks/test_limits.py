@@ -11,7 +11,7 @@ import zhero
 from zhero.codec.values import encode
 from zhero.core.schema.values import LimitSpec as CoreLimit
 from zhero.errors import TaskInvalid
-from zhero.tasks.limits import Limit, with_all_tasks
+from zhero.tasks.limits import Limit, with_cluster_limit
 
 STRIPE = Limit("stripe", running=10, rate="60/min", burst=5)
 
@@ -38,9 +38,9 @@ def test_max_running_setting_limits_all_tasks_together() -> None:
     @zhero.task(scope="all")
     def sweep() -> None: ...
 
-    assert with_all_tasks(charge.spec, 0) == charge.spec
-    assert with_all_tasks(charge.spec, 5).limits == (CoreLimit("charge()", 3), CoreLimit("all tasks ()", 5))
-    assert with_all_tasks(sweep.spec, 5).limits == ()
+    assert with_cluster_limit(charge.spec, 0) == charge.spec
+    assert with_cluster_limit(charge.spec, 5).limits == (CoreLimit("charge()", 3), CoreLimit("all tasks ()", 5))
+    assert with_cluster_limit(sweep.spec, 5).limits == ()
 
 
 def test_in_order_implies_a_concurrency_of_one() -> None:

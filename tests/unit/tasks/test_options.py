@@ -40,7 +40,7 @@ STRIPE = Limit("stripe", running=10)
     ],
 )
 def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expected_ms: int) -> None:
-    assert options.span_ms(given) == expected_ms
+    assert options.duration_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expecte
 )
 def test_invalid_duration_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"seconds|between 0 and ten years"):
-        options.span_ms(given)
+        options.duration_ms(given)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,10 @@ def test_frequency_that_is_clearly_in_seconds_is_rejected(given: float) -> None:
 
 def test_frequency_that_may_be_in_seconds_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     for frequency in (300, timedelta(milliseconds=300), 250, 0):
-        assert options.define({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
+        assert (
+            options.build_definition({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms
+            is not None
+        )
     (told,) = caplog.messages
     assert "task poll: frequency=300" in told
     assert "frequency=300000" in told
@@ -104,7 +107,7 @@ def test_invalid_frequency_is_rejected(given: Any) -> None:
     ],
 )
 def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expected_ms: int) -> None:
-    assert options.instant_ms(given) == expected_ms
+    assert options.timestamp_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -120,11 +123,11 @@ def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expe
 )
 def test_invalid_timestamp_is_rejected_with_a_hint(given: Any, hint: str) -> None:
     with pytest.raises(ValueError, match=hint):
-        options.instant_ms(given)
+        options.timestamp_ms(given)
 
 
 def test_task_options_are_parsed_into_the_definition() -> None:
-    definition = options.define(
+    definition = options.build_definition(
         {
             "name": "tick",
             "description": "now and then",
@@ -155,49 +158,51 @@ def test_task_options_are_parsed_into_the_definition() -> None:
 
 
 def test_omitted_options_have_their_defaults() -> None:
-    definition = options.define({"name": "tick"}, "task tick")
+    definition = options.build_definition({"name": "tick"}, "task tick")
     assert definition.spec == TaskSpec("tick")
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (None, 0, Backoff())
     assert definition.executor == "auto"
 
 
 def test_retries_option_is_parsed() -> None:
-    assert options.define({"name": "tick", "retries": 3}, "task tick").retries == 3
+    assert options.build_definition({"name": "tick", "retries": 3}, "task tick").retries == 3
 
 
 @pytest.mark.parametrize("given", [None, 0, 1, 2])
 def test_backups_accepts_none_and_zero_to_two(given: int | None) -> None:
-    assert options.define({"name": "tick", "backups": given}, "task tick").spec.backups == given
+    assert options.build_definition({"name": "tick", "backups": given}, "task tick").spec.backups == given
 
 
 @pytest.mark.parametrize(("given", "once"), [("at_least_once", False), ("at_most_once", True)])
 def test_delivery_sets_the_at_most_once_flag(given: str, once: bool) -> None:
-    assert options.define({"name": "tick", "delivery": given}, "task tick").spec.once is once
+    assert options.build_definition({"name": "tick", "delivery": given}, "task tick").spec.once is once
 
 
 def test_at_most_once_conflicts_with_retries() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once' .* retries=3:"):
-        options.define({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
-    assert options.define({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
+        options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
+    assert options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
 
 def test_periodic_task_requires_a_backup() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: backups=0 .* a node failure could skip a run"):
-        options.define({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
-    assert options.define({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
+        options.build_definition({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
+    assert options.build_definition({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
 def test_max_running_creates_a_limit_except_for_broadcasts() -> None:
-    assert options.define({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
+    assert options.build_definition({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )
-    assert options.define({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
+    assert options.build_definition({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
     with pytest.raises(TaskInvalid, match=r"^task sync: max_running cannot be combined with scope='all'"):
-        options.define({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
+        options.build_definition({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
 
 
 def test_periodic_task_may_be_at_most_once() -> None:
-    assert options.define({"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick").spec.once
+    assert options.build_definition(
+        {"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick"
+    ).spec.once
 
 
 @pytest.mark.parametrize(
@@ -248,20 +253,23 @@ def test_periodic_task_may_be_at_most_once() -> None:
 def test_invalid_value_error_names_task_and_option(field: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(TaskInvalid, match=f"^task tick: {field}="):
-            options.define({"name": "tick", field: value}, "task tick")
+            options.build_definition({"name": "tick", field: value}, "task tick")
 
 
 def test_cron_is_parsed_with_its_time_zone() -> None:
     given = {"name": "report", "cron": "0  9 * * MON-fri", "tz": "Europe/Berlin", "jitter": 30, "max_late": 3600}
-    spec = options.define(given, "task report").spec
+    spec = options.build_definition(given, "task report").spec
     assert spec == TaskSpec("report", cron="0 9 * * mon-fri Europe/Berlin", jitter_ms=30_000, max_late_ms=3_600_000)
-    assert options.define({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
-    assert options.define({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
+    assert options.build_definition({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
+    assert options.build_definition({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", ZoneInfo("Asia/Tokyo")])
 def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
-    assert options.define({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron == "@daily Asia/Tokyo"
+    assert (
+        options.build_definition({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron
+        == "@daily Asia/Tokyo"
+    )
 
 
 @pytest.mark.parametrize(
@@ -281,7 +289,7 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
 )
 def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hint: str) -> None:
     with pytest.raises(TaskInvalid, match=f"^task tick: .*{re.escape(hint)}"):
-        options.define({"name": "tick", **given}, "task tick")
+        options.build_definition({"name": "tick", **given}, "task tick")
 
 
 def test_invalid_values_are_tested_for_every_option() -> None:
@@ -294,13 +302,13 @@ def test_invalid_values_are_tested_for_every_option() -> None:
 
 
 def test_long_initial_backoff_raises_the_maximum_backoff() -> None:
-    backoff = options.define({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
+    backoff = options.build_definition({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
     assert backoff.first_ms == backoff.max_ms == 5 * 3600 * 1000
 
 
 def test_camel_case_option_names_are_accepted() -> None:
     given = {"toAnnounce": False, "runOnStart": True, "reenqueueOnError": False, "result_ttl": 5}
-    assert options.respelt(given, options.NAMES, "option") == {
+    assert options.normalize_names(given, options.NAMES, "option") == {
         "announce": False,
         "run_on_start": True,
         "reenqueue_on_error": False,
@@ -310,13 +318,13 @@ def test_camel_case_option_names_are_accepted() -> None:
 
 def test_option_given_in_both_spellings_is_rejected() -> None:
     with pytest.raises(ValueError, match="twice"):
-        options.respelt({"toAnnounce": False, "announce": False}, options.NAMES, "option")
+        options.normalize_names({"toAnnounce": False, "announce": False}, options.NAMES, "option")
 
 
 def test_unknown_option_error_suggests_known_names() -> None:
     with pytest.raises(ValueError, match=r"'frequncy'; did you mean frequency\?"):
-        options.respelt({"frequncy": 1000}, options.NAMES, "option")
+        options.normalize_names({"frequncy": 1000}, options.NAMES, "option")
     with pytest.raises(ValueError, match="expected one of announce, "):
-        options.respelt({"zzz": 1}, options.NAMES, "option")
+        options.normalize_names({"zzz": 1}, options.NAMES, "option")
     with pytest.raises(ValueError, match="unknown option 5"):
-        options.respelt({5: 1}, options.NAMES, "option")  # type: ignore[dict-item]
+        options.normalize_names({5: 1}, options.NAMES, "option")  # type: ignore[dict-item]

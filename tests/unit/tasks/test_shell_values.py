@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 
 from zhero.codec.annotations import AnnotationScope
-from zhero.tasks.typed import guessed, read_as
+from zhero.tasks.typed import guess_value, parse_as
 
 
 class Colour(Enum):
@@ -34,7 +34,7 @@ class Level(IntEnum):
     ],
 )  # fmt: skip
 def test_guess_parses_json_unless_a_number_would_change(text: str, value: Any) -> None:
-    got = guessed(text)
+    got = guess_value(text)
     assert (type(got), got) == (type(value), value)
 
 
@@ -71,7 +71,7 @@ def test_guess_parses_json_unless_a_number_would_change(text: str, value: Any) -
     ],
 )
 def test_text_is_parsed_by_its_annotation(hint: Any, text: str, value: Any) -> None:
-    got = read_as(hint, AnnotationScope(__name__), text)
+    got = parse_as(hint, AnnotationScope(__name__), text)
     assert (type(got), got) == (type(value), value)
 
 
@@ -81,4 +81,4 @@ def test_text_is_parsed_by_its_annotation(hint: Any, text: str, value: Any) -> N
 )
 def test_text_that_does_not_match_its_annotation_is_rejected(hint: Any, text: str, kinds: str) -> None:
     with pytest.raises(ValueError, match=f"{text!r} cannot be parsed as {kinds}"):
-        read_as(hint, AnnotationScope(__name__), text)
+        parse_as(hint, AnnotationScope(__name__), text)

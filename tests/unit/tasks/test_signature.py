@@ -101,7 +101,7 @@ def test_function_receives_arguments_in_its_calling_convention(
 ) -> None:
     signature = Signature(function)
     signature.check("it", params)
-    assert signature.caller(function, "NODE")(params) == taken
+    assert signature.make_caller(function, "NODE")(params) == taken
 
 
 @pytest.mark.parametrize(
@@ -229,4 +229,4 @@ def test_optional_parameters_after_params_are_allowed() -> None:
     def lenient(params: dict[str, Any], more: int = 3, *rest: int) -> int:
         return more
 
-    assert Signature(lenient).caller(lenient, None)({}) == 3
+    assert Signature(lenient).make_caller(lenient, None)({}) == 3
