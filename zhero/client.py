@@ -73,7 +73,7 @@ from .runtime.network.connection import ClientConnection
 from .settings import resolve as settings
 from .tasks.job import require_no_event_loop
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
-from .views.log import told_by_others
+from .views.log import sanitize_untrusted
 
 NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
 """Calls that are never resent, because the reply to a repeat would differ from the first reply."""
@@ -451,7 +451,7 @@ class Client(Hub):
                 elif isinstance(message, ClientResponse):
                     is_leaving = is_leaving or message.ref == NOTIFICATION_REF
                 elif isinstance(message, Rejected):
-                    reject(told_by_others(message.reason))
+                    reject(sanitize_untrusted(message.reason))
 
         def reject(why: str) -> None:
             if not welcomed.done():

@@ -42,7 +42,7 @@ from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_even
 from .tasks.options import time_left_ms
 from .tasks.task import Task, internals
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
-from .views.refusals import error_of
+from .views.refusals import error_from_refusal
 
 A = TypeVar("A")
 H = TypeVar("H", bound=ScheduleApi)
@@ -560,7 +560,7 @@ class Hub(ScheduleApi):
     async def _request(self, call: Call, kind: type[A]) -> A:
         answer: Answer = await self.ask(call)
         if isinstance(answer, Refused):
-            raise error_of(answer)
+            raise error_from_refusal(answer)
         if not isinstance(answer, kind):
             raise Bug(f"{type(call).__name__} was answered with {type(answer).__name__}")
         return answer

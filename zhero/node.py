@@ -52,7 +52,7 @@ from .tasks.origin import Draft
 from .tasks.plans import RuntimeSchedule
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task, internals, running_nodes
-from .views.events import BUFFER_MAX_COUNT, Events, event_of
+from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
 from .views.models import MemberView
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -612,7 +612,7 @@ class Node(Hub):
     def _handle_event(self, engine_event: EngineEvent) -> None:
         """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
         if self._events:
-            event = event_of(engine_event)
+            event = to_public_event(engine_event)
             if event is not None:
                 for events in self._events:
                     events.push(event)

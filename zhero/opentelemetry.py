@@ -155,7 +155,7 @@ def _record_error(span: trace.Span, error: BaseException) -> str:
     stack = "".join(traceback.format_exception(error))
     running = RUNNING.get(None)
     if running is not None and (redactor := running.redactor()) is not None:
-        message, stack = redactor.over(message), redactor.over(stack)
+        message, stack = redactor.redact(message), redactor.redact(stack)
     name = _set_error(span, type(error), message)
     # Not `record_exception`, which would export the original texts.
     event = {"exception.type": name.removeprefix("builtins."), "exception.message": message}

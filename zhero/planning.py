@@ -30,8 +30,8 @@ from .tasks import options
 from .tasks.job import Channel, Job, JobOptions, encode_params, enqueue_encoded
 from .tasks.plans import RuntimeSchedule
 from .tasks.task import internals
-from .views.models import plain
-from .views.refusals import error_of
+from .views.models import to_json_value
+from .views.refusals import error_from_refusal
 
 if TYPE_CHECKING:
     from .tasks.task import Task
@@ -77,7 +77,7 @@ class Plan:
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a dict that can be serialized to JSON."""
         return {
-            attribute.name: plain(getattr(self, attribute.name))
+            attribute.name: to_json_value(getattr(self, attribute.name))
             for attribute in fields(self)
             if attribute.name != "_hub"
         }
@@ -409,4 +409,4 @@ def _decode_schedule(info: JobInfo) -> RuntimeSchedule | None:
 
 
 def _error_for(answer: object) -> Exception:
-    return error_of(answer) if isinstance(answer, Refused) else Bug(f"unexpected reply: {answer}")
+    return error_from_refusal(answer) if isinstance(answer, Refused) else Bug(f"unexpected reply: {answer}")

@@ -31,7 +31,7 @@ from .runtime.execution.handlers import RUNNING, Context, RunningJob, current, d
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.plans import RuntimeSchedule
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
-from .views.redaction import Veil
+from .views.redaction import Redactor
 
 __all__ = ["Sentry"]
 
@@ -207,9 +207,9 @@ def _redact_span(user_hook: Callable[[Any, Any], Any] | None, span: Any, hint: A
     return span if user_hook is None else user_hook(span, hint)
 
 
-def _redact_fields(redactor: Veil, holder: dict[str, Any], names: tuple[str, ...]) -> None:
+def _redact_fields(redactor: Redactor, holder: dict[str, Any], names: tuple[str, ...]) -> None:
     for name in holder.keys() & names:
-        holder[name] = redactor.over_data(holder[name])
+        holder[name] = redactor.redact_data(holder[name])
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from ..settings.fields import AUTO
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.models import ClusterView, JobView, JobViews
 from ..views.outcomes import Outcomes
-from ..views.redaction import text_of
+from ..views.redaction import safe_repr
 from .output import format_duration, format_time, print_notice, printable_lines, show_fields, show_json, show_table
 from .parser import DEFAULT_LIST_COUNT
 from .pauses import format_pause as shown_pause
@@ -279,7 +279,7 @@ async def failed(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _format_params(job: JobView) -> str:
-    return " ".join(f"{key}={text_of(value)}" for key, value in job.params.items())
+    return " ".join(f"{key}={safe_repr(value)}" for key, value in job.params.items())
 
 
 async def job(client: Client, args: argparse.Namespace) -> bool:
@@ -317,7 +317,7 @@ async def _show_finished(client: Client, args: argparse.Namespace) -> None:
     if args.json:
         show_json(fields)
     else:
-        show_fields((key, value if isinstance(value, str) else text_of(value)) for key, value in fields.items())
+        show_fields((key, value if isinstance(value, str) else safe_repr(value)) for key, value in fields.items())
 
 
 def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
@@ -329,7 +329,7 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
         yield "progress", _format_progress(job)
     yield "enqueued", job.enqueued_at
     yield "attempts", job.attempt
-    yield from ((f"param {key}", text_of(value)) for key, value in job.params.items())
+    yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
     if job.parent is not None:
         yield "part of", job.parent
     if job.error is not None:

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from ..views.log import printable
-from ..views.models import plain
-from ..views.redaction import without_keys
+from ..views.models import to_json_value
+from ..views.redaction import redact_keys
 
 CELL_MAX_LENGTH = 60
 """The maximum number of characters in a table cell. Longer values are truncated."""
@@ -26,7 +26,7 @@ _NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 
 def show_json(value: object, indent: int | None = 2) -> None:
     """Print a value as one JSON document, on a single line if `indent` is None."""
-    text = json.dumps(plain(value), indent=indent, ensure_ascii=False)
+    text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=False)
     # JSON escapes only C0 controls. Terminals also act on C1 controls and bidirectional overrides.
     print(_NOT_ASCII.sub(_escape_unprintable, text), flush=indent is None)
 
@@ -83,7 +83,7 @@ def format_time(at: datetime) -> str:
 
 def print_notice(text: str) -> None:
     """Print a one-line notice on stderr, with secret keys redacted."""
-    print(f"zhero: {printable(without_keys(text))}", file=sys.stderr)
+    print(f"zhero: {printable(redact_keys(text))}", file=sys.stderr)
 
 
 def format_duration(ms: int) -> str:

@@ -20,7 +20,7 @@ from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..settings.fields import parse_number
 from ..views.log import printable
-from ..views.redaction import without_keys
+from ..views.redaction import redact_keys
 
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
@@ -32,7 +32,7 @@ class Parser(argparse.ArgumentParser):
     """An `ArgumentParser` that prints errors on one line and suggests corrections for typos."""
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, f"zhero: {printable(without_keys(self._with_suggestion(message)))} (see {self.prog} --help)\n")
+        self.exit(2, f"zhero: {printable(redact_keys(self._with_suggestion(message)))} (see {self.prog} --help)\n")
 
     def _with_suggestion(self, message: str) -> str:
         """Add the closest known command or option to an error message about an unknown one."""

@@ -19,7 +19,7 @@ from typing import Any
 from ..errors import ParamsInvalid
 from ..tasks.functions import parameters_of
 from ..tasks.middleware import EnqueueContext, Middleware
-from ..views.redaction import HIDDEN, veiled
+from ..views.redaction import HIDDEN, redact_params
 
 HEADER = "zhero.django"
 WRAPPED_NAMES = frozenset({"args", "kwargs", "asked"})
@@ -127,7 +127,7 @@ class Arguments:
             return call
         names = [parameter.name for parameter in self._positional] + [self._varargs_name] * len(call.args)
         args = [HIDDEN if name in sensitive else value for name, value in zip(names, call.args, strict=False)]
-        kwargs = veiled(call.kwargs, call.kwargs if "kwargs" in sensitive else sensitive)
+        kwargs = redact_params(call.kwargs, call.kwargs if "kwargs" in sensitive else sensitive)
         return replace(call, args=args, kwargs=kwargs)
 
     def _split(self, params: Mapping[str, Any], count: int) -> tuple[list[Any], dict[str, Any]]:

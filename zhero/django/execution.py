@@ -16,7 +16,7 @@ from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.handlers import RUNNING, Context, current
 from ..tasks.functions import is_coroutine_function
 from ..tasks.options import TaskDefinition
-from ..views.redaction import Veil
+from ..views.redaction import Redactor
 from .announcement import wait_until_announced
 from .calls import Arguments, Call
 from .contract import (
@@ -66,7 +66,7 @@ def run_task(
             note_class(error)
             if isinstance(error, Snooze) or (isinstance(error, Retry) and job.tries <= definition.retries):
                 raise
-            _fail(result, error, Veil(params, sensitive), definition)
+            _fail(result, error, Redactor(params, sensitive), definition)
             if not sensitive:
                 task_finished.send_robust(sender, task_result=result)
                 raise
@@ -121,10 +121,10 @@ def _stop_error(definition: TaskDefinition) -> Exception:
     return JobCancelled("the job was cancelled")
 
 
-def _fail(result: Any, error: BaseException, redactor: Veil, definition: TaskDefinition) -> None:
+def _fail(result: Any, error: BaseException, redactor: Redactor, definition: TaskDefinition) -> None:
     if RUNNING.get().stop is RunStatus.TIMED_OUT and not isinstance(error, JobTimedOut):
         error = _stop_error(definition)
-    text = redactor.over("".join(traceback.format_exception(error)))
+    text = redactor.redact("".join(traceback.format_exception(error)))
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
 

@@ -40,7 +40,7 @@ from ..core.schema.facts import (
 )
 from ..core.schema.values import Incarnation
 from ..views.failure_reports import JOB_FINISHED, report_finished
-from ..views.log import line, printable
+from ..views.log import format_event, printable
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
@@ -98,7 +98,7 @@ class EventLogger:
         if isinstance(event, JobFinished):
             report_finished(event)
             extra = {JOB_FINISHED: True}
-        log_line = line(event)
+        log_line = format_event(event)
         if log_line is not None and self._log.isEnabledFor(log_line[0]) and not self._should_suppress(event):
             self._log.log(*log_line, extra=extra)
 

@@ -32,7 +32,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import NAME_MAX_LENGTH, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
 from ..errors import ConfigError
 from ..spelling import closest_match
-from ..views.redaction import without_keys
+from ..views.redaction import redact_keys
 from .fields import ENV_PARSERS, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
 from .process_kind import id_of_test_run, is_reloader, is_test
 
@@ -208,7 +208,7 @@ def resolve(**arguments: object) -> Settings:
         return _resolve(arguments)
     except ConfigError as error:
         message = str(error)
-        redacted = without_keys(message)
+        redacted = redact_keys(message)
         if redacted == message:
             raise
         raise ConfigError(redacted) from None

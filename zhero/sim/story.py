@@ -43,7 +43,7 @@ from ..core.schema.facts import (
 from ..core.schema.messages import Frame
 from ..core.schema.requests import AbandonRequest, Answer, Call, ClientResponse, JobList
 from ..core.schema.values import Header, Incarnation, JobId, MemberInfo, MemberUpdate, Run
-from ..views.log import line
+from ..views.log import format_event
 
 _LIST_MAX_COUNT = 6
 _BYTES_MAX = 12
@@ -153,7 +153,7 @@ def _is_about_jobs(effect: Effect) -> bool:
 
 def _format_effect(effect: Effect, max_items: int) -> Iterator[str]:
     if isinstance(effect, Emit):
-        logged = line(effect.event)
+        logged = format_event(effect.event)
         yield logged[1].partition("\n")[0] if logged is not None else f"· {format_value(effect.event, max_items)}"
     elif isinstance(effect, Start):
         for run in effect.runs:

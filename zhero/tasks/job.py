@@ -40,8 +40,8 @@ from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, Para
 from ..logger import LOG
 from ..runtime.execution.handlers import RUNNING
 from ..views.models import JobView
-from ..views.outcomes import Outcomes, failure_of
-from ..views.refusals import error_of
+from ..views.outcomes import Outcomes, error_from_outcome
+from ..views.refusals import error_from_refusal
 from . import options
 from .middleware import Middleware, run_enqueue_hooks
 from .typed import guess_value
@@ -399,7 +399,7 @@ def _require_accepted(answer: Answer, call: Enqueue) -> Accepted:
 
 def _error_for(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
     if isinstance(answer, Refused):
-        return error_of(answer, jobs)
+        return error_from_refusal(answer, jobs)
     return Bug(f"unexpected reply: {type(answer).__name__}")
 
 
@@ -672,7 +672,7 @@ class Job(Generic[R_co]):
             return
         error = pending.exception()
         if error is None and isinstance(answer := pending.result(), Refused):
-            error = error_of(answer, [self._id])
+            error = error_from_refusal(answer, [self._id])
         if error is not None:
             LOG.error("! job not accepted task=%s id=%s error=%s", self.task, self.id, error)
 
@@ -682,7 +682,7 @@ class Job(Generic[R_co]):
         if ended.children is not None:
             return cast("R_co", Outcomes.of(ended.children, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
-            raise failure_of(ended.outcome, self.id, self.task)
+            raise error_from_outcome(ended.outcome, self.id, self.task)
         sent = decode(ended.outcome.result)
         result: R_co = sent if self.load is None else self.load(sent)
         return result

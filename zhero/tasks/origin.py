@@ -11,7 +11,7 @@ from typing import Any, cast
 from ..codec.values import decode
 from ..core.schema.requests import Refusal, Refused
 from ..errors import JobNotFound, ParamsInvalid
-from ..views.refusals import error_of
+from ..views.refusals import error_from_refusal
 from . import options
 from .job import Channel, Job, encode_params, enqueue_encoded
 from .task import Task, internals
@@ -69,7 +69,7 @@ class Draft:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
         task = find(name)
         if task is None:
-            raise error_of(Refused(Refusal.UNKNOWN_TASK, name))
+            raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name))
         if params is not None and not isinstance(params, _MAPPING):
             raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(params).__name__}")
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))

@@ -29,7 +29,7 @@ from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import RUNNING, Backoff, Handler, TaskSource
-from ..views.redaction import HIDDEN, Veil
+from ..views.redaction import HIDDEN, Redactor
 from . import options
 from .failures import with_retry_policy
 from .function_names import function_name, identify_code
@@ -445,7 +445,7 @@ class TaskInternals:
         """Return a copy of the error without the values of sensitive arguments."""
         sensitive = self._definition.spec.sensitive
         values = {name: [params[name] for params in batch if name in params] for name in sensitive}
-        return ParamsInvalid(Veil(values, sensitive).over(str(error)))
+        return ParamsInvalid(Redactor(values, sensitive).redact(str(error)))
 
     def _node(self) -> Channel:
         return self._hub or default_node(f"task {self.name}", BIND_HINT)

@@ -16,7 +16,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema import facts
 from ..core.schema.values import Failure, JobId, MemberInfo, display_id
 from ..runtime.cron import format_timestamp
-from .pauses import where_text
+from .pauses import format_where
 
 BUFFER_MAX_COUNT = 10_000
 
@@ -215,7 +215,7 @@ class Events:
         self._lock = threading.Lock()  # The reader and the node may be in different threads.
         self._ended = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._news: asyncio.Event | None = None
+        self._wakeup: asyncio.Event | None = None
 
     def push(self, event: Event) -> None:
         """Append an event to the stream. The node calls this method on its own event loop."""
@@ -223,12 +223,12 @@ class Events:
             if len(self._unread) == self._unread.maxlen:
                 self._dropped += 1
             self._unread.append(event)
-        self._ring()
+        self._wake_reader()
 
     def end(self) -> None:
         """End the stream. The reader still receives the unread events."""
         self._ended = True
-        self._ring()
+        self._wake_reader()
 
     def take(self) -> list[Event]:
         """Remove and return all unread events without waiting.
@@ -237,20 +237,20 @@ class Events:
             The events, oldest first. If events were dropped, the first item is an `EventsDropped`.
         """
         with self._lock:
-            taken: list[Event] = [EventsDropped(self._dropped)] if self._dropped else []
-            taken += self._unread
+            events: list[Event] = [EventsDropped(self._dropped)] if self._dropped else []
+            events += self._unread
             self._dropped = 0
             self._unread.clear()
-        return taken
+        return events
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Event:
-        if self._news is None:
-            self._news, self._loop = asyncio.Event(), asyncio.get_running_loop()
+        if self._wakeup is None:
+            self._wakeup, self._loop = asyncio.Event(), asyncio.get_running_loop()
         while True:
-            self._news.clear()  # Clear before checking, so that no later event is missed.
+            self._wakeup.clear()  # Clear before checking, so that no later event is missed.
             with self._lock:
                 if self._dropped:
                     count, self._dropped = self._dropped, 0
@@ -259,81 +259,81 @@ class Events:
                     return self._unread.popleft()
             if self._ended:
                 raise StopAsyncIteration
-            await self._news.wait()
+            await self._wakeup.wait()
 
-    def _ring(self) -> None:
-        if self._loop is not None and self._news is not None:
+    def _wake_reader(self) -> None:
+        if self._loop is not None and self._wakeup is not None:
             try:
-                self._loop.call_soon_threadsafe(self._news.set)
+                self._loop.call_soon_threadsafe(self._wakeup.set)
             except RuntimeError:  # The reader's loop is closed.
                 pass
 
 
-def event_of(fact: facts.EngineEvent) -> Event | None:
+def to_public_event(core_event: facts.EngineEvent) -> Event | None:
     """Convert a core event to its public event. Return None for events that are only logged."""
-    match fact:
+    match core_event:
         case facts.JobQueued(job, task, _, _, key):
-            return _of_job("queued", job, key, task)
+            return _job_event("queued", job, key, task)
         case facts.JobMerged(job, task, _, _, key):
-            return _of_job("merged", job, key, task)
+            return _job_event("merged", job, key, task)
         case facts.JobStarted(job, task, _, attempt, key):
-            return _of_job("started", job, key, task, attempt)
+            return _job_event("started", job, key, task, attempt)
         case facts.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
-            return _of_job("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
+            return _job_event("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
         case facts.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
-            return _of_job(status.value, job, key, task, attempt, ran_ms, failure)
+            return _job_event(status.value, job, key, task, attempt, ran_ms, failure)
         case facts.TaskPaused(task, where, _, _, lifted):
-            return TaskEvent("resumed" if lifted else "paused", task, where_text(where))
-        case facts.OccurrenceSkipped(task, instant, why):
-            return TaskEvent("left_out", task, f"{format_timestamp(instant)}: {why}")
+            return TaskEvent("resumed" if lifted else "paused", task, format_where(where))
+        case facts.OccurrenceSkipped(task, due_at_ms, reason):
+            return TaskEvent("left_out", task, f"{format_timestamp(due_at_ms)}: {reason}")
         case facts.TaskScheduled(task, run_in_ms, _, _):
             return TaskEvent("scheduled", task, f"next in {run_in_ms} ms")
-        case facts.TaskUnscheduled(task, why):
-            return TaskEvent("unscheduled", task, why)
+        case facts.TaskUnscheduled(task, reason):
+            return TaskEvent("unscheduled", task, reason)
         case facts.TaskMissing(task, waiting):
             return TaskEvent("missing", task, f"{waiting} jobs wait")
         case facts.TaskMixed(task, others, _):
             return TaskEvent("mixed", task, f"{others} members have another definition")
-        case facts.FunctionMissing(task, function, instead):
-            return TaskEvent("renamed", task, f"{instead} runs in place of {function}")
+        case facts.FunctionMissing(task, function, replacement):
+            return TaskEvent("renamed", task, f"{replacement} runs in place of {function}")
         case facts.DeadLetterDropped() | facts.ReportIgnored() | facts.PeerMisbehaved():
             return None
         case _:
-            return _of_members(fact)
+            return _cluster_event(core_event)
 
 
-def _of_members(fact: facts.EngineEvent) -> Event | None:
-    match fact:
+def _cluster_event(core_event: facts.EngineEvent) -> Event | None:
+    match core_event:
         case facts.PeerJoined(member, joined):
-            return _of_member("joined", member, f"number {joined}")
+            return _member_event("joined", member, f"number {joined}")
         case facts.PeerSuspected(member, dead_in_ms):
-            return _of_member("suspected", member, f"dead in {dead_in_ms} ms")
+            return _member_event("suspected", member, f"dead in {dead_in_ms} ms")
         case facts.SuspicionCleared(member):
-            return _of_member("refuted", member)
-        case facts.PeerDied(member, how):
-            return _of_member("died", member, how.value)
+            return _member_event("refuted", member)
+        case facts.PeerDied(member, cause):
+            return _member_event("died", member, cause.value)
         case facts.PeerLeft(member):
-            return _of_member("left", member)
+            return _member_event("left", member)
         case facts.PeerLagging(member, age_ms, lagging):
-            return _of_member("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
+            return _member_event("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
         case facts.PeerUnresponsive(member, waited_ms, is_over):
-            return _of_member("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
+            return _member_event("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
         case facts.Joined(joined, others):
             return NodeEvent("joined", f"number {joined}, {others} others")
-        case facts.ProcessPaused(span_ms):
-            return NodeEvent("paused", f"{span_ms} ms")
+        case facts.ProcessPaused(duration_ms):
+            return NodeEvent("paused", f"{duration_ms} ms")
         case facts.MembershipConfirmed():
             return NodeEvent("confirmed")
-        case facts.MajorityLost(why):
-            return NodeEvent("majority_lost", why)
+        case facts.MajorityLost(reason):
+            return NodeEvent("majority_lost", reason)
         case facts.MajorityRegained():
             return NodeEvent("majority_found")
-        case facts.Rejoined(life):
-            return NodeEvent("reborn", f"life {life.rejoin_count}")
+        case facts.Rejoined(incarnation):
+            return NodeEvent("reborn", f"life {incarnation.rejoin_count}")
         case facts.IdentityTaken(other):
             return NodeEvent("identity_taken", f"{other.name} at {other.endpoint}")
-        case facts.OwnerChanged(owner, epoch, mine):
-            return _of_member("owner_changed", owner, f"epoch {epoch}{', this node' if mine else ''}")
+        case facts.OwnerChanged(owner, epoch, is_local):
+            return _member_event("owner_changed", owner, f"epoch {epoch}{', this node' if is_local else ''}")
         case facts.TakeoverCompleted(name, jobs):
             return NodeEvent("took_over", name, jobs)
         case facts.JobsInDoubt(name, jobs):
@@ -344,15 +344,15 @@ def _of_members(fact: facts.EngineEvent) -> Event | None:
             return NodeEvent("recovered", jobs=jobs)
         case facts.DiskFull(is_over):
             return NodeEvent("disk_has_room" if is_over else "disk_full")
-        case facts.DiskFailed(why) | facts.JournalLost(why):
-            return NodeEvent("disk_failed", why)
+        case facts.DiskFailed(reason) | facts.JournalLost(reason):
+            return NodeEvent("disk_failed", reason)
         case facts.JournalLate(is_over):
             return NodeEvent("journal_caught_up" if is_over else "journal_late")
         case _:
             return None
 
 
-def _of_job(
+def _job_event(
     kind: JobEventKind,
     job: JobId,
     key: str,
@@ -365,5 +365,5 @@ def _of_job(
     return JobEvent(kind, display_id(job, key), task, attempt, ran_ms, error)
 
 
-def _of_member(kind: MemberEventKind, member: MemberInfo, detail: str = "") -> MemberEvent:
+def _member_event(kind: MemberEventKind, member: MemberInfo, detail: str = "") -> MemberEvent:
     return MemberEvent(kind, member.name, member.incarnation.node.hex(), member.endpoint, detail)

@@ -46,12 +46,12 @@ def report_run(run: Run, finished: RunReport) -> None:
     if failure is None:
         return
     if finished.disposition is Disposition.DEAD:
-        is_due = status is not Status.DISCARDED and status not in _REPORTED_BY_PRIMARY
+        should_report = status is not Status.DISCARDED and status not in _REPORTED_BY_PRIMARY
     else:
         # A task that raises `Retry` has not failed until it runs out of retries.
         is_requested = failure.kind == "Retry" or (status is Status.FAILED and not failure.traceback)
-        is_due = finished.disposition is Disposition.RETRY and not is_requested
-    if is_due:
+        should_report = finished.disposition is Disposition.RETRY and not is_requested
+    if should_report:
         header = run.header
         _send(FailureReport(header.task, display_id(run.job, header.key), run.attempt, failure, header.carried))
 

@@ -53,11 +53,11 @@ from ..core.schema.facts import (
 from ..core.schema.values import Failure, MemberInfo, Status, display_id, format_job_id
 from ..logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
-from .pauses import where_text
+from .pauses import format_where
 
-__all__ = ["TOLD_MAX_LENGTH", "line", "printable", "told_by_others"]
+__all__ = ["UNTRUSTED_MAX_LENGTH", "format_event", "printable", "sanitize_untrusted"]
 
-MemberFact = (
+ClusterEvent = (
     MembershipConfirmed
     | Degraded
     | DiskFailed
@@ -83,34 +83,43 @@ MemberFact = (
     | TakeoverCompleted
 )
 
-TOLD_MAX_LENGTH = 200
+UNTRUSTED_MAX_LENGTH = 200
 """The maximum number of characters of untrusted text in a log line."""
 
-_FINE = (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED)
+_NON_ERROR_STATUSES = (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED)
 
 
-def told_by_others(text: str) -> str:
+def sanitize_untrusted(text: str) -> str:
     """Escape and truncate text from an untrusted source, so that it is safe to log."""
-    shown = printable(text[:TOLD_MAX_LENGTH])
-    return shown if len(text) <= TOLD_MAX_LENGTH and len(shown) <= TOLD_MAX_LENGTH else shown[:TOLD_MAX_LENGTH] + "..."
+    escaped = printable(text[:UNTRUSTED_MAX_LENGTH])
+    return (
+        escaped
+        if len(text) <= UNTRUSTED_MAX_LENGTH and len(escaped) <= UNTRUSTED_MAX_LENGTH
+        else escaped[:UNTRUSTED_MAX_LENGTH] + "..."
+    )
 
 
-def line(fact: EngineEvent) -> tuple[int, str] | None:
+def format_event(event: EngineEvent) -> tuple[int, str] | None:
     """Return the `logging` level and text for an event, or None if it is not logged.
 
     The text is one line without control characters. A traceback follows it indented, so it cannot forge a log line.
     """
-    entry = _unescaped_line(fact)
+    entry = _format_unescaped(event)
     if entry is None:
         return None
     level, text = entry[0], printable(entry[1])
-    if level >= logging.ERROR and isinstance(fact, JobFinished) and fact.failure is not None and fact.failure.traceback:
-        text += "\n" + indented(fact.failure.traceback.rstrip())
+    if (
+        level >= logging.ERROR
+        and isinstance(event, JobFinished)
+        and event.failure is not None
+        and event.failure.traceback
+    ):
+        text += "\n" + indented(event.failure.traceback.rstrip())
     return level, text
 
 
-def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
-    match fact:
+def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
+    match event:
         case JobQueued(job, task, announce, run_in_ms, key):
             return _info_if(announce, f"· job queued task={task} id={display_id(job, key)} run_in={run_in_ms}ms")
         case JobMerged(job, task, announce, replaced, key):
@@ -120,7 +129,7 @@ def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
             return _info_if(announce, f"· job started task={task} id={display_id(job, key)} attempt={attempt}")
         case JobFinished(job, task, announce, attempt, status, ran_ms, failure, key):
             text = f"job {status.value} task={task} id={display_id(job, key)} attempt={attempt} ran={ran_ms}ms"
-            if status in _FINE:
+            if status in _NON_ERROR_STATUSES:
                 return _info_if(announce, f"· {text}")
             return logging.ERROR, f"! {text}{_error_field(failure)}"
         case JobRetried(job, task, announce, attempt, run_in_ms, snoozed, failure, key):
@@ -134,7 +143,7 @@ def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
             cron_fields = f" next={format_timestamp(due_at_ms, split_zone(cron)[1])} cron={cron!r}" if cron else ""
             return logging.INFO, f"· task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
         case TaskPaused(task, where, since_ms, ends_in_ms, is_resumed):
-            where_field = f" where={where_text(where)!r}" if where_text(where) else ""
+            where_field = f" where={format_where(where)!r}" if format_where(where) else ""
             if is_resumed:
                 return logging.INFO, f"· task resumed task={task}{where_field}"
             end = f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until it is resumed"
@@ -169,11 +178,11 @@ def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
         case PeerMisbehaved(peer, reason):
             return logging.WARNING, f"! peer message rejected node_id={peer.node.hex()[:8]}: {reason}"
         case _:
-            return _format_cluster_event(fact)
+            return _format_cluster_event(event)
 
 
-def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
-    match fact:
+def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
+    match event:
         case Joined(join_number, peers):
             return logging.INFO, f"· joined cluster join_number={join_number} peers={peers}"
         case PeerJoined(member, join_number):
@@ -220,10 +229,10 @@ def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
             )
         case MajorityRegained():
             return logging.INFO, "· majority restored: this node starts and accepts jobs again"
-        case Rejoined(life):
+        case Rejoined(incarnation):
             return (
                 logging.WARNING,
-                f"! rejoining cluster incarnation={life.rejoin_count}: peers had declared this node dead",
+                f"! rejoining cluster incarnation={incarnation.rejoin_count}: peers had declared this node dead",
             )
         case IdentityTaken(other):
             return (

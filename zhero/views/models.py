@@ -31,14 +31,14 @@ from ..core.schema.values import (
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .pauses import PauseView
-from .redaction import text_of, veiled
+from .redaction import redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_HERE = (MemberState.ALIVE, MemberState.SUSPECT)
+_ACTIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 _INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
-_LEVELS_MAX = 100
+_MAX_DEPTH = 100
 """The nesting depth at which `to_json_value` replaces a container with "..."."""
 
 
@@ -108,22 +108,22 @@ class JobView:
             id=display_id(info.job, info.key),
             name=info.task,
             scope=info.scope,
-            params=veiled(_params(info.params), info.sensitive),
+            params=redact_params(_decode_params(info.params), info.sensitive),
             state=info.state.value,
             queue=queue.value if queue is not None else None,
             priority=info.priority,
             attempt=info.attempt,
             tries=info.tries,
-            enqueued_at=_instant(info.enqueued_at_ms),
-            run_at=_instant(info.run_at_ms) if info.run_at_ms < FAR_FUTURE_MS // 2 else None,
-            started_at=_instant(info.started_at_ms),
-            node=_name_of(info.node, names or {}) if info.node is not None else None,
+            enqueued_at=_to_datetime(info.enqueued_at_ms),
+            run_at=_to_datetime(info.run_at_ms) if info.run_at_ms < FAR_FUTURE_MS // 2 else None,
+            started_at=_to_datetime(info.started_at_ms),
+            node=_member_name(info.node, names or {}) if info.node is not None else None,
             parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
             number=info.number,
             status=info.outcome.status.value if info.outcome is not None else None,
             error=f"{failure.kind}: {failure.message}" if failure is not None else None,
             traceback=(failure.traceback or None) if failure is not None else None,
-            ended_at=_instant(info.ended_at_ms),
+            ended_at=_to_datetime(info.ended_at_ms),
             progress=info.progress,
             waits_for=info.waits_for,
         )
@@ -134,7 +134,7 @@ class JobView:
         Timestamps become ISO 8601 strings. Values that JSON cannot represent, such as bytes or a `Decimal`, become
         their `repr`.
         """
-        return _fields(self)
+        return _fields_to_dict(self)
 
 
 class JobViews(dict[str, JobView]):
@@ -165,9 +165,9 @@ class QueueLength(int):
     silent: tuple[str, ...]
 
     def __new__(cls, count: int, silent: Iterable[str] = ()) -> Self:
-        it = super().__new__(cls, count)
-        it.silent = tuple(silent)
-        return it
+        length = super().__new__(cls, count)
+        length.silent = tuple(silent)
+        return length
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,7 +245,7 @@ class MemberView:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the member as a JSON-compatible dict."""
-        return _fields(self)
+        return _fields_to_dict(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,22 +275,22 @@ class PlanView:
     @classmethod
     def of(cls, info: ScheduleInfo) -> PlanView:
         """Build a view from the core's description of a schedule."""
-        by_calendar = info.frequency_ms == CRON_FREQUENCY_MS
-        cron, zone = split_zone(info.cron) if by_calendar else (None, None)
+        is_cron = info.frequency_ms == CRON_FREQUENCY_MS
+        cron, zone = split_zone(info.cron) if is_cron else (None, None)
         return cls(
             name=info.task,
-            frequency_ms=0 if by_calendar else info.frequency_ms,
+            frequency_ms=0 if is_cron else info.frequency_ms,
             number=info.number,
             due_in_ms=info.due_in_ms,
             stopped=info.stopped,
             cron=cron,
             tz=zone,
-            next_at=_time_of_day(info.next_at_ms, zone) if info.next_at_ms and zone else None,
+            next_at=_to_zoned_datetime(info.next_at_ms, zone) if info.next_at_ms and zone else None,
         )
 
     def to_dict(self) -> dict[str, Any]:
         """Return the schedule as a JSON-compatible dict."""
-        return _fields(self)
+        return _fields_to_dict(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,7 +336,7 @@ class ClusterView:
             plans=tuple(PlanView.of(plan) for plan in status.schedules),
             missing=tuple(status.missing),
             uptime_ms=status.uptime_ms,
-            degraded=sum(member.degraded for member in status.members if member.state in _HERE),
+            degraded=sum(member.degraded for member in status.members if member.state in _ACTIVE_STATES),
             silent=tuple(status.unreachable),
             mixed=tuple(status.mixed),
             pauses=tuple(PauseView.of(pause) for pause in status.pauses),
@@ -351,7 +351,7 @@ class ClusterView:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the cluster status as a JSON-compatible dict."""
-        return _fields(self)
+        return _fields_to_dict(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,13 +384,13 @@ class StatsView:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the counters as a JSON-compatible dict."""
-        return _fields(self)
+        return _fields_to_dict(self)
 
 
 View = JobView | Progress | MemberView | PlanView | PauseView | ClusterView | StatsView
 
 
-def plain(value: object, levels: int = _LEVELS_MAX) -> Any:
+def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:
     """Convert a value to JSON-compatible types. Anything that JSON cannot represent becomes its `repr`.
 
     Args:
@@ -399,28 +399,30 @@ def plain(value: object, levels: int = _LEVELS_MAX) -> Any:
     """
     if value is None or isinstance(value, bool | int | str):
         is_long = isinstance(value, int) and value.bit_length() > _INT_MAX_BITS
-        return text_of(value) if is_long else value
+        return safe_repr(value) if is_long else value
     if isinstance(value, float):
         return value if math.isfinite(value) else repr(value)
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, View):
-        return _fields(value)
+        return _fields_to_dict(value)
     if isinstance(value, Mapping | list | tuple):
-        if not levels:
+        if not depth:
             return "..."
         if isinstance(value, Mapping):
             items = cast("Mapping[object, object]", value).items()
-            return {key if isinstance(key, str) else text_of(key): plain(item, levels - 1) for key, item in items}
-        return [plain(item, levels - 1) for item in cast("list[object] | tuple[object, ...]", value)]
-    return text_of(value)
+            return {
+                key if isinstance(key, str) else safe_repr(key): to_json_value(item, depth - 1) for key, item in items
+            }
+        return [to_json_value(item, depth - 1) for item in cast("list[object] | tuple[object, ...]", value)]
+    return safe_repr(value)
 
 
-def _fields(view: View) -> dict[str, Any]:
-    return {field.name: plain(getattr(view, field.name)) for field in fields(view)}
+def _fields_to_dict(view: View) -> dict[str, Any]:
+    return {field.name: to_json_value(getattr(view, field.name)) for field in fields(view)}
 
 
-def _params(data: bytes) -> dict[str, Any]:
+def _decode_params(data: bytes) -> dict[str, Any]:
     """Decode job arguments, or return an empty dict if that fails.
 
     Another version may have encoded them, and the job must still be visible.
@@ -432,16 +434,16 @@ def _params(data: bytes) -> dict[str, Any]:
     return cast("dict[str, Any]", params) if isinstance(params, dict) else {}
 
 
-def _instant(at_ms: int) -> datetime | None:
+def _to_datetime(at_ms: int) -> datetime | None:
     return _EPOCH + timedelta(milliseconds=at_ms) if at_ms else None
 
 
-def _time_of_day(instant: int, zone: str) -> datetime:
+def _to_zoned_datetime(at_ms: int, zone: str) -> datetime:
     try:
-        return in_zone(instant, zone)
+        return in_zone(at_ms, zone)
     except TaskInvalid:  # This process may know fewer time zones than the members do.
-        return in_zone(instant, "UTC")
+        return in_zone(at_ms, "UTC")
 
 
-def _name_of(life: Incarnation, names: Mapping[Incarnation, str]) -> str:
-    return names.get(life) or life.node.hex()[:8]
+def _member_name(incarnation: Incarnation, names: Mapping[Incarnation, str]) -> str:
+    return names.get(incarnation) or incarnation.node.hex()[:8]

@@ -34,24 +34,26 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
 }
 
 
-def failure_of(outcome: Outcome, job_id: str, task: str) -> JobFailed:
+def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for a job that finished without a result."""
-    kind, what = _FAILURES[outcome.status]
+    error_class, description = _FAILURES[outcome.status]
     failure = outcome.failure
     if failure is None:
-        return kind(f"{task} {what} (job {job_id})", job_id=job_id, kind=outcome.status.value)
+        return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
-    error = kind(f"{task} {what}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback)
+    error = error_class(
+        f"{task} {description}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback
+    )
     if failure.traceback:
         error.add_note(f"remote traceback:\n{failure.traceback}")
     return error
 
 
-def _failure_at(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
+def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for one member's child job of a broadcast. No other member can run that job."""
     if outcome.status is Status.LOST:
         return JobLost(f"{task} is lost: {member} died or left before it finished (job {job_id})", job_id=job_id)
-    return failure_of(outcome, job_id, task)
+    return error_from_outcome(outcome, job_id, task)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,17 +97,17 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
             task: The name of the task.
             load: A function that converts each decoded result to the task's return type.
         """
-        named = Counter(part.member.name for part in parts)
+        name_counts = Counter(part.member.name for part in parts)
         members: dict[str, MemberOutcome[Any]] = {}
         for part in parts:
             name, outcome = part.member.name, part.outcome
-            if named[name] > 1:
+            if name_counts[name] > 1:
                 name = f"{name}-{part.member.incarnation.node.hex()[:8]}"
             if outcome.status is Status.SUCCEEDED and outcome.failure is None:
                 value = decode(outcome.result)
                 members[name] = MemberOutcome(name, outcome.status.value, value if load is None else load(value))
             else:
-                error = None if outcome.status is Status.SKIPPED else _failure_at(name, outcome, job_id, task)
+                error = None if outcome.status is Status.SKIPPED else _error_on_member(name, outcome, job_id, task)
                 members[name] = MemberOutcome(name, outcome.status.value, None, error)
         return Outcomes(members)
 
@@ -138,5 +140,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
 
     def results(self) -> dict[str, R_co]:
         """Return the result of each member on which the job succeeded, by member name."""
-        done = Status.SUCCEEDED.value
-        return {name: cast("R_co", member.value) for name, member in self._members.items() if member.status == done}
+        succeeded = Status.SUCCEEDED.value
+        return {
+            name: cast("R_co", member.value) for name, member in self._members.items() if member.status == succeeded
+        }

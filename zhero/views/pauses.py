@@ -10,7 +10,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.values import NO_PARAMS, Pause
 from ..errors import ParamsInvalid
 from ..runtime.cron import in_zone
-from .redaction import text_of
+from .redaction import safe_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +33,13 @@ class PauseView:
     def of(cls, pause: Pause) -> Self:
         """Build a view from the core's record of a pause."""
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
-        return cls(pause.task, params_of(pause.where), in_zone(pause.at_ms, "UTC"), until)
+        return cls(pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until)
 
     def __str__(self) -> str:
-        return f"{self.name} ({_text(self.where)})" if self.where else self.name
+        return f"{self.name} ({_format_params(self.where)})" if self.where else self.name
 
 
-def params_of(where: bytes) -> dict[str, Any]:
+def decode_where(where: bytes) -> dict[str, Any]:
     """Decode the argument filter of a pause. Return an empty dict if that fails, as it may across versions."""
     try:
         return cast("dict[str, Any]", decode(where))
@@ -47,10 +47,10 @@ def params_of(where: bytes) -> dict[str, Any]:
         return {}
 
 
-def where_text(where: bytes) -> str:
+def format_where(where: bytes) -> str:
     """Format the argument filter of a pause on one line. Return "" if the pause covers all jobs."""
-    return "" if where == NO_PARAMS else _text(params_of(where))
+    return "" if where == NO_PARAMS else _format_params(decode_where(where))
 
 
-def _text(where: dict[str, Any]) -> str:
-    return ", ".join(f"{name}={text_of(value)}" for name, value in where.items())
+def _format_params(where: dict[str, Any]) -> str:
+    return ", ".join(f"{name}={safe_repr(value)}" for name, value in where.items())

@@ -18,26 +18,26 @@ from urllib.parse import quote, quote_plus
 
 HIDDEN = "(hidden)"
 """The placeholder for a redacted value."""
-WHOLE_LENGTH = 4
+SUBSTRING_MIN_LENGTH = 4
 """The length below which a value matches only as a whole word, so that a secret `1` does not hide every digit 1."""
 LEAVES_MAX_COUNT = 1_000
 """The maximum number of scalar values to search for. If the arguments have more, the whole text is hidden."""
-DATA_MAX_LEVELS = 10
+DATA_MAX_DEPTH = 10
 """Depth to which nested data is searched; anything deeper is hidden."""
 
 
-_KEYS = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # A shorter match may be a file name.
+_SECRET_KEY_PATTERN = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # A shorter match may be a file name.
 
 
-def without_keys(text: str) -> str:
+def redact_keys(text: str) -> str:
     """Replace every secret key from `zhero keygen` in the text with `HIDDEN`.
 
     Keys are recognized by their prefix, so a key that was passed by mistake, for example as a path, is hidden too.
     """
-    return _KEYS.sub(rf"\g<1>{HIDDEN}", text)
+    return _SECRET_KEY_PATTERN.sub(rf"\g<1>{HIDDEN}", text)
 
 
-def text_of(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Return the `repr` of a decoded value, or a substitute if the value is too large or too deeply nested."""
     try:
         return repr(value)
@@ -45,12 +45,12 @@ def text_of(value: object) -> str:
         return hex(value) if isinstance(value, int) else f"(a {type(value).__name__} that is too large to be shown)"
 
 
-def veiled(params: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+def redact_params(params: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
     """Return a copy of the arguments with `HIDDEN` in place of the named ones."""
     return {key: HIDDEN if key in names else value for key, value in params.items()}
 
 
-class Veil:
+class Redactor:
     """A filter that hides the values of sensitive arguments in text.
 
     It searches for every scalar in those arguments, including dict keys, in each common text form. It cannot recognize
@@ -63,69 +63,69 @@ class Veil:
 
     def __init__(self, params: Mapping[str, Any], names: Collection[str]) -> None:
         texts: set[str] = set()
-        self._all = False
+        self._hide_all = False
         for count, leaf in enumerate(_leaves([params[name] for name in names if name in params])):
             if count >= LEAVES_MAX_COUNT:
-                self._all = True
+                self._hide_all = True
                 break
-            texts.update(_shown(leaf))
+            texts.update(_text_forms(leaf))
         texts.discard("")
         self._texts = sorted(texts, key=lambda text: (-len(text), text))
         self._pattern = re.compile("|".join(map(_pattern, self._texts))) if texts else None
 
-    def over(self, text: str, cut: Literal["", "begin", "end"] = "") -> str:
+    def redact(self, text: str, truncated_at: Literal["", "begin", "end"] = "") -> str:
         """Return the text with every sensitive value replaced by `HIDDEN`.
 
         Args:
             text: The text to redact.
             truncated_at: The end at which the text may have been truncated. A partial value at that end is hidden too.
         """
-        if self._all:
+        if self._hide_all:
             return HIDDEN
         if self._pattern is None:
             return text
-        if not cut:
+        if not truncated_at:
             return self._pattern.sub(HIDDEN, text)
-        rest = max(_part_at(text, one, cut) for one in self._texts)
-        found = [it.span() for it in self._pattern.finditer(text)]
-        found.append((0, rest) if cut == "begin" else (len(text) - rest, len(text)))
-        return _without(text, sorted(found))
+        partial_length = max(_partial_match_length(text, value, truncated_at) for value in self._texts)
+        ranges = [match.span() for match in self._pattern.finditer(text)]
+        ranges.append((0, partial_length) if truncated_at == "begin" else (len(text) - partial_length, len(text)))
+        return _replace_ranges(text, sorted(ranges))
 
-    def over_data(self, value: object, levels: int = DATA_MAX_LEVELS) -> Any:
+    def redact_data(self, value: object, depth: int = DATA_MAX_DEPTH) -> Any:
         """Return a redacted copy of nested data. An object whose `repr` shows a value is replaced by redacted text."""
         if isinstance(value, str):
-            return self.over(value)
-        if not levels:
+            return self.redact(value)
+        if not depth:
             return HIDDEN
         if isinstance(value, Mapping):
             items = cast("Mapping[object, object]", value).items()
-            return {self.over(str(key)): self.over_data(item, levels - 1) for key, item in items}
+            return {self.redact(str(key)): self.redact_data(item, depth - 1) for key, item in items}
         if isinstance(value, list | tuple | set | frozenset):
-            return [self.over_data(item, levels - 1) for item in cast("list[object]", value)]
+            return [self.redact_data(item, depth - 1) for item in cast("list[object]", value)]
         try:
             text = repr(value)
         except Exception:  # An object without a `repr` cannot be checked.
             return HIDDEN
-        redacted = self.over(text)
+        redacted = self.redact(text)
         return value if redacted == text else redacted
 
 
 def _pattern(text: str) -> str:
-    whole = rf"(?<!\w){re.escape(text)}(?!\w)"
-    return whole if len(text) < WHOLE_LENGTH else re.escape(text)
+    whole_word = rf"(?<!\w){re.escape(text)}(?!\w)"
+    return whole_word if len(text) < SUBSTRING_MIN_LENGTH else re.escape(text)
 
 
-def _without(text: str, spans: list[tuple[int, int]]) -> str:
+def _replace_ranges(text: str, ranges: list[tuple[int, int]]) -> str:
     """Replace each range of the text with `HIDDEN`. The ranges must be sorted, and may overlap."""
-    kept, at = "", 0
-    for begin, end in spans:
-        if end > max(at, begin):
-            kept += text[at:begin] + HIDDEN if begin > at or not kept else ""
-            at = end
-    return kept + text[at:]
+    result, position = "", 0
+    for begin, end in ranges:
+        if end > max(position, begin):
+            result += text[position:begin] + HIDDEN if begin > position or not result else ""
+            position = end
+    return result + text[position:]
 
 
-def _part_at(text: str, value: str, end: str) -> int:
+def _partial_match_length(text: str, value: str, end: str) -> int:
     """Return how many characters at the given end of a truncated text are a fragment of the value."""
     for length in range(min(len(value) - 1, len(text)), 0, -1):
         if text.startswith(value[-length:]) if end == "begin" else text.endswith(value[:length]):
@@ -133,7 +133,7 @@ def _part_at(text: str, value: str, end: str) -> int:
     return 0
 
 
-def _shown(leaf: object) -> Iterator[str]:
+def _text_forms(leaf: object) -> Iterator[str]:
     """Yield the forms in which a scalar may appear in text. Booleans and None reveal nothing, so they have none."""
     if isinstance(leaf, bytes):
         yield leaf.decode(errors="backslashreplace")
@@ -150,7 +150,7 @@ def _shown(leaf: object) -> Iterator[str]:
         yield repr(data)[2:-1]
     elif isinstance(leaf, int):
         if not isinstance(leaf, bool):
-            yield text_of(leaf)
+            yield safe_repr(leaf)
     elif leaf is not None:
         yield str(leaf)
         yield repr(leaf)
@@ -158,14 +158,14 @@ def _shown(leaf: object) -> Iterator[str]:
 
 def _leaves(value: object) -> Iterator[object]:
     """Yield every scalar in a nested value, including dict keys. Decoded values cannot contain cycles."""
-    waiting = [value]
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, Mapping):
-            held = cast("Mapping[object, object]", one)
-            waiting.extend(held)
-            waiting.extend(held.values())
-        elif isinstance(one, list | tuple | set | frozenset):
-            waiting.extend(cast("list[object]", one))
+    stack = [value]
+    while stack:
+        item = stack.pop()
+        if isinstance(item, Mapping):
+            mapping = cast("Mapping[object, object]", item)
+            stack.extend(mapping)
+            stack.extend(mapping.values())
+        elif isinstance(item, list | tuple | set | frozenset):
+            stack.extend(cast("list[object]", item))
         else:
-            yield one
+            yield item

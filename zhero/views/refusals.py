@@ -42,7 +42,7 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
 }
 
 
-def error_of(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
+def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
     """Return the exception for a request that the core refused.
 
     Args:
@@ -50,20 +50,22 @@ def error_of(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
         jobs: The ids of the jobs that the request tried to enqueue.
     """
     if refused.reason is Refusal.NOT_ACCEPTED:
-        return _not_accepted(refused.detail, jobs)
+        return _not_accepted_error(refused.detail, jobs)
     if refused.reason is Refusal.ALREADY_QUEUED and parse_job_id(refused.detail) is not None:
-        there = refused.detail
-        return AlreadyQueued(f"this is a duplicate of unique job {there}, so nothing was enqueued", job_id=there)
-    kind, text = _ERRORS[refused.reason]
-    return kind(text.format(refused.detail))
+        existing_id = refused.detail
+        return AlreadyQueued(
+            f"this is a duplicate of unique job {existing_id}, so nothing was enqueued", job_id=existing_id
+        )
+    error_class, template = _ERRORS[refused.reason]
+    return error_class(template.format(refused.detail))
 
 
-def _not_accepted(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
-    told = parse_job_id(detail)  # Only the owner knows the id of a periodic task's run.
-    ids = [format_job_id(job) for job in (jobs if told is None or len(jobs) > 1 else [told])]
+def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
+    reported_id = parse_job_id(detail)  # Only the owner knows the id of a periodic task's run.
+    ids = [format_job_id(job) for job in (jobs if reported_id is None or len(jobs) > 1 else [reported_id])]
     single = f"job {ids[0]} was" if ids else "the job was"
     subject = single if len(ids) < 2 else f"{len(ids)} jobs, of which the first is {ids[0]}, were"
-    reason = f" ({detail})" if told is None and detail else ""
+    reason = f" ({detail})" if reported_id is None and detail else ""
     return NotAccepted(
         f"{subject} not replicated to the configured number of backups within accept_timeout{reason}. Such a job may "
         "still run once it is replicated: wait for its result by its id, or cancel it. Enqueuing it again creates a "

@@ -14,7 +14,7 @@ from ..hub import Hub
 from ..logger import LOG
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..tasks.task import internals
-from ..views.log import told_by_others
+from ..views.log import sanitize_untrusted
 
 IDS_MAX = 1_000
 """The maximum number of job ids in one request."""
@@ -47,7 +47,10 @@ async def act(hub: Hub, name: str, body: bytes, who: str) -> dict[str, Any]:
     done = await ACTIONS[name](hub, asked)
     shown = {key: value for key, value in asked.items() if key != "params"}  # Task arguments may be sensitive.
     LOG.info(
-        "· dashboard action user=%s action=%s request=%s", told_by_others(who), name, told_by_others(json.dumps(shown))
+        "· dashboard action user=%s action=%s request=%s",
+        sanitize_untrusted(who),
+        name,
+        sanitize_untrusted(json.dumps(shown)),
     )
     return {"done": done}
 

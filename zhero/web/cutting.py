@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from ..views.models import plain
+from ..views.models import to_json_value
 
 ROW_LENGTH = 120
 """The maximum length of each string in a list of jobs."""
@@ -16,7 +16,7 @@ ITEMS_MAX = 200
 
 def cut(value: object, length: int) -> Any:
     """Convert a value to JSON types, and truncate long strings and containers with a note about their size."""
-    return _cut(plain(value), length)
+    return _cut(to_json_value(value), length)
 
 
 def _cut(value: object, length: int) -> Any:

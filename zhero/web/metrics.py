@@ -16,7 +16,7 @@ from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats,
 from ..core.schema.values import QUEUE_BY_STATE, Incarnation, JobState, MemberInfo, MemberState
 from ..errors import Bug
 from ..hub import Hub
-from ..views.refusals import error_of
+from ..views.refusals import error_from_refusal
 
 KIND = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -41,7 +41,7 @@ async def metrics(hub: Hub) -> str:
     status, stats = await asyncio.gather(hub.ask(GetStatus()), hub.ask(GetStats(per_member=True)))
     for answer in (status, stats):
         if isinstance(answer, Refused):
-            raise error_of(answer)
+            raise error_from_refusal(answer)
     if not isinstance(status, ClusterStatus) or not isinstance(stats, Stats):
         raise Bug("unexpected reply type for a status or statistics query")
     return "".join(_families(status, stats))

@@ -16,7 +16,7 @@ from ..node import Node
 from ..runtime.cron import describe
 from ..tasks.task import Task, internals
 from ..views.models import ClusterView, JobView, JobViews, PlanView
-from ..views.refusals import error_of
+from ..views.refusals import error_from_refusal
 from .cutting import ROW_LENGTH, WHOLE_LENGTH, cut
 
 PAGE_COUNT = 50
@@ -168,7 +168,7 @@ def _spans(stats: Stats) -> dict[str, list[int]]:
 async def _stats(hub: Hub, call: GetStats) -> Stats:
     answer = await hub.ask(call)
     if isinstance(answer, Refused):
-        raise error_of(answer)
+        raise error_from_refusal(answer)
     if not isinstance(answer, Stats):
         raise Bug("unexpected reply type for a statistics query")
     return answer

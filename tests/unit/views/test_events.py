@@ -13,8 +13,17 @@ import pytest
 from zhero.core.schema import facts
 from zhero.core.schema.values import Failure, Incarnation, JobId, MemberInfo, NodeId, Status
 from zhero.views import events as module
-from zhero.views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent, event_of
-from zhero.views.log import line
+from zhero.views.events import (
+    Event,
+    Events,
+    EventsDropped,
+    JobEvent,
+    MemberEvent,
+    NodeEvent,
+    TaskEvent,
+    to_public_event,
+)
+from zhero.views.log import format_event
 
 PATIENCE_S = 10.0
 LIFE = Incarnation(NodeId(bytes(range(16))), 1, 0)
@@ -82,10 +91,10 @@ async def read(events: Events, count: int) -> list[Event]:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> None:
-    said = line(fact(kind))
+    said = format_event(fact(kind))
     assert said is not None
     assert said[1].startswith(("· ", "! "))
-    assert (event_of(fact(kind)) is None) == (kind in SILENT)
+    assert (to_public_event(fact(kind)) is None) == (kind in SILENT)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +129,7 @@ def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> No
     ids=str,
 )
 def test_engine_event_converts_to_the_expected_public_event(told: Any, expected: Event) -> None:
-    assert event_of(told) == expected
+    assert to_public_event(told) == expected
 
 
 @pytest.mark.parametrize(
@@ -143,12 +152,12 @@ def test_engine_event_converts_to_the_expected_public_event(told: Any, expected:
     ids=str,
 )
 def test_owner_failover_and_replication_log_lines(told: Any, level: int, text: str) -> None:
-    assert line(told) == (level, text)
+    assert format_event(told) == (level, text)
 
 
 @pytest.mark.parametrize("status", Status)
 def test_every_job_status_is_an_event_kind(status: Status) -> None:
-    found = event_of(fact(facts.JobFinished, status=status))
+    found = to_public_event(fact(facts.JobFinished, status=status))
     assert isinstance(found, JobEvent)
     assert found.kind in get_args(module.JobEventKind)
 

@@ -26,7 +26,7 @@ from zhero.core.schema.values import (
     Outcome,
     Status,
 )
-from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, plain
+from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, to_json_value
 
 LIFE = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
 MEMBER = MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
@@ -150,14 +150,14 @@ def test_job_dict_is_json_compatible() -> None:
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])
 def test_non_finite_floats_become_strings(number: float) -> None:
-    assert plain([number, 1.5]) == [repr(number), 1.5]
+    assert to_json_value([number, 1.5]) == [repr(number), 1.5]
 
 
 def test_deeply_nested_value_is_truncated() -> None:
     deep: list[Any] = []
     for _ in range(900):
         deep = [deep]
-    assert json.dumps(plain(deep)).count("[") < 200
+    assert json.dumps(to_json_value(deep)).count("[") < 200
 
 
 def test_cluster_view_has_members_owner_and_schedules() -> None:

@@ -11,7 +11,7 @@ from zhero.codec.values import encode
 from zhero.core.schema.values import Disposition, Failure, Header, JobId, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Raised, call_task
-from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Veil, veiled
+from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_params
 
 
 @pytest.mark.parametrize(
@@ -34,31 +34,31 @@ from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Veil, veiled
     ],
 )
 def test_every_occurrence_of_a_sensitive_value_is_redacted(value: object, text: str, covered: str) -> None:
-    assert Veil({"token": value, "other": "user here"}, ["token", "missing"]).over(text) == covered
+    assert Redactor({"token": value, "other": "user here"}, ["token", "missing"]).redact(text) == covered
 
 
 def test_longest_overlapping_value_is_redacted_completely() -> None:
-    assert Veil({"a": "secret", "b": "secret-and-more"}, ["a", "b"]).over("secret-and-more") == HIDDEN
+    assert Redactor({"a": "secret", "b": "secret-and-more"}, ["a", "b"]).redact("secret-and-more") == HIDDEN
 
 
 def test_partial_value_at_a_truncated_end_is_redacted() -> None:
-    veil = Veil({"token": "abcdefgh"}, ["token"])
-    assert veil.over("it was abcde", "end") == f"it was {HIDDEN}"
-    assert veil.over("fgh it was", "begin") == f"{HIDDEN} it was"
-    assert veil.over("nothing of it", "end") == "nothing of it"
-    assert veil.over("it was abcdefgh", "end") == f"it was {HIDDEN}"
-    again = Veil({"token": "abcab"}, ["token"])
-    assert again.over("abcab, abcab", "begin") == f"{HIDDEN}, {HIDDEN}"
-    assert again.over("abcab, abcab", "end") == f"{HIDDEN}, {HIDDEN}"
-    assert again.over("b, abcab, abca", "end") == f"b, {HIDDEN}, {HIDDEN}"
+    veil = Redactor({"token": "abcdefgh"}, ["token"])
+    assert veil.redact("it was abcde", "end") == f"it was {HIDDEN}"
+    assert veil.redact("fgh it was", "begin") == f"{HIDDEN} it was"
+    assert veil.redact("nothing of it", "end") == "nothing of it"
+    assert veil.redact("it was abcdefgh", "end") == f"it was {HIDDEN}"
+    again = Redactor({"token": "abcab"}, ["token"])
+    assert again.redact("abcab, abcab", "begin") == f"{HIDDEN}, {HIDDEN}"
+    assert again.redact("abcab, abcab", "end") == f"{HIDDEN}, {HIDDEN}"
+    assert again.redact("b, abcab, abca", "end") == f"b, {HIDDEN}, {HIDDEN}"
 
 
 def test_too_many_sensitive_values_hide_the_whole_text() -> None:
-    assert Veil({"token": list(range(LEAVES_MAX_COUNT + 1))}, ["token"]).over("whatever") == HIDDEN
+    assert Redactor({"token": list(range(LEAVES_MAX_COUNT + 1))}, ["token"]).redact("whatever") == HIDDEN
 
 
 def test_redacted_arguments_keep_their_names() -> None:
-    assert veiled({"token": "s3cr3t", "to": "ann"}, ("token",)) == {"token": HIDDEN, "to": "ann"}
+    assert redact_params({"token": "s3cr3t", "to": "ann"}, ("token",)) == {"token": HIDDEN, "to": "ann"}
 
 
 # --- the `sensitive` option -------------------------------------------------------------------------------------------
@@ -136,8 +136,8 @@ def test_traceback_truncated_inside_a_secret_is_redacted(after: int) -> None:
 
 
 def test_huge_integer_does_not_break_redaction() -> None:
-    veil = Veil({"pin": 10**5_000, "token": "s3cr3t"}, ("pin", "token"))
-    assert veil.over(f"s3cr3t is wrong, as is {hex(10**5_000)}") == f"{HIDDEN} is wrong, as is {HIDDEN}"
+    veil = Redactor({"pin": 10**5_000, "token": "s3cr3t"}, ("pin", "token"))
+    assert veil.redact(f"s3cr3t is wrong, as is {hex(10**5_000)}") == f"{HIDDEN} is wrong, as is {HIDDEN}"
 
 
 def test_encoding_error_names_the_argument_but_hides_its_value() -> None:

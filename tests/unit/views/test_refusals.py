@@ -21,7 +21,7 @@ from zhero.errors import (
     ZheroError,
 )
 from zhero.tasks.job import enqueue_all
-from zhero.views.refusals import error_of
+from zhero.views.refusals import error_from_refusal
 
 from ..hub import FakeHub
 
@@ -47,7 +47,7 @@ def hub() -> FakeHub:
     ],
 )
 def test_refusal_maps_to_its_exception_and_keeps_the_detail(why: Refusal, kind: type[ZheroError], hub: FakeHub) -> None:
-    error = error_of(Refused(why, "the {detail}"))
+    error = error_from_refusal(Refused(why, "the {detail}"))
     assert type(error) is kind
     assert "the {detail}" in str(error)
     hub.answers[Enqueue] = Refused(why, "it")
@@ -57,7 +57,7 @@ def test_refusal_maps_to_its_exception_and_keeps_the_detail(why: Refusal, kind: 
 
 def test_every_refusal_has_an_exception() -> None:
     for why in Refusal:
-        assert isinstance(error_of(Refused(why, "x")), ZheroError)
+        assert isinstance(error_from_refusal(Refused(why, "x")), ZheroError)
 
 
 def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:

@@ -35,7 +35,7 @@ from ...core.schema.values import (
     scheduled_at_ms,
 )
 from ...errors import Discard, NotRunning, ParamsInvalid, Retry, Signal, Snooze, TooMany
-from ...views.redaction import Veil
+from ...views.redaction import Redactor
 from ..cron import in_zone
 
 TRACEBACK_MAX_BYTES = 16 * 1024
@@ -224,12 +224,12 @@ class RunningJob:
         self.reported = self.interrupted = False
         self.stop: Status | None = None
 
-    def redactor(self) -> Veil | None:
+    def redactor(self) -> Redactor | None:
         """Return the redactor for the sensitive arguments of this run, or None if it has none."""
         if not self.sensitive:
             return None
         values = decode_params(self.run.params)
-        return None if isinstance(values, Raised) else Veil(values, self.sensitive)
+        return None if isinstance(values, Raised) else Redactor(values, self.sensitive)
 
 
 ProgressCallback = Callable[[RunningJob, Progress], None]
@@ -422,7 +422,7 @@ def redact_current(text: str) -> str:
     inline = INLINE.get(None)
     for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
         if running is not None and (redactor := running.redactor()) is not None:
-            text = redactor.over(text)
+            text = redactor.redact(text)
     return text
 
 
@@ -579,11 +579,11 @@ def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) 
     values = decode_params(params)
     if isinstance(values, Raised):
         return failure
-    redactor, message, trace = Veil(values, sensitive), failure.message, failure.traceback
+    redactor, message, trace = Redactor(values, sensitive), failure.message, failure.traceback
     return replace(
         failure,
-        message=redactor.over(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
-        traceback=redactor.over(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
+        message=redactor.redact(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
+        traceback=redactor.redact(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
     )
 
 
@@ -592,8 +592,8 @@ def redact_progress(progress: Progress, params: bytes, sensitive: Collection[str
     values = decode_params(params)
     if not progress.text or isinstance(values, Raised):
         return progress
-    redactor, text = Veil(values, sensitive), progress.text
-    redacted_text = redactor.over(text, "end" if len(text) >= PROGRESS_TEXT_MAX_LENGTH else "")
+    redactor, text = Redactor(values, sensitive), progress.text
+    redacted_text = redactor.redact(text, "end" if len(text) >= PROGRESS_TEXT_MAX_LENGTH else "")
     return replace(progress, text=redacted_text[:PROGRESS_TEXT_MAX_LENGTH])
 
 

@@ -26,7 +26,7 @@ from ...cluster.secrets import Keyring
 from ...codec import frames as wire
 from ...core.schema.messages import Frame, Rejected
 from ...core.schema.values import Incarnation
-from ...views.log import told_by_others
+from ...views.log import sanitize_untrusted
 from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, encode_frame, new_socket
 from .watched import WatchedSocket
 
@@ -262,5 +262,5 @@ class PeerConnections:
         except wire.WireError as error:
             return str(error)
         return next(
-            (told_by_others(message.reason) for message in frame.messages if isinstance(message, Rejected)), None
+            (sanitize_untrusted(message.reason) for message in frame.messages if isinstance(message, Rejected)), None
         )
