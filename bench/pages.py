@@ -24,8 +24,8 @@ from pathlib import Path
 
 import zhero
 from zhero.web import local
-from zhero.web.server import Server
-from zhero.web.site import Site
+from zhero.web.server import DashboardServer
+from zhero.web.site import Dashboard
 
 from .jobs import TO
 from .measure import Plan, Report, Wrong, chosen, column, parser, rounds, run
@@ -70,7 +70,7 @@ async def hold(folder: Path, count: int) -> None:
         for number, first in enumerate(range(0, count, BATCH)):
             numbers = range(first, min(first + BATCH, count))
             await node.enqueue_many(f"task{number % TASKS}", [{"to": TO, "number": it} for it in numbers])
-        async with Server(Site(node, allow=local), "127.0.0.1", 0) as web:
+        async with DashboardServer(Dashboard(node, allow=local), "127.0.0.1", 0) as web:
             Child.tell({"url": web.url})
             while await loop.run_in_executor(None, sys.stdin.readline):
                 Child.tell({"cpu_s": cpu_s()})

@@ -10,7 +10,7 @@ import pytest
 
 import zhero
 from zhero.testing import TestNode
-from zhero.web.metrics import metrics
+from zhero.web.metrics import render_metrics
 
 pytestmark = pytest.mark.anyio
 
@@ -26,7 +26,7 @@ def anyio_backend():
 async def total(node, name, task=None):
     """Sum the samples of a metric, optionally of one task."""
     labels = "" if task is None else f'task="{task}"'
-    return sum(map(float, re.findall(rf"^{name}\{{{labels}.*\}} (\S+)$", await metrics(node), re.MULTILINE)))
+    return sum(map(float, re.findall(rf"^{name}\{{{labels}.*\}} (\S+)$", await render_metrics(node), re.MULTILINE)))
 
 
 async def waits(node, task):

@@ -83,11 +83,11 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
     node, reloader = _make_node(args)
     async with AsyncExitStack() as stack:
         if args.web is not None:
-            from ..web.server import Server  # Imported late: most nodes serve no dashboard.
-            from ..web.site import Site
+            from ..web.server import DashboardServer  # Imported late: most nodes serve no dashboard.
+            from ..web.site import Dashboard
 
-            site = Site(node, password=password)
-            web = await stack.enter_async_context(Server(site, *args.web))
+            site = Dashboard(node, password=password)
+            web = await stack.enter_async_context(DashboardServer(site, *args.web))
             # Printed, not logged: the application's log handlers must not receive the token.
             print(f"dashboard at {site.link(web.url)}", file=sys.stderr, flush=True)
         if reloader is not None:

@@ -13,10 +13,10 @@ from .output import print_notice
 
 async def ui(client: Client, args: argparse.Namespace) -> bool:
     """Serve the dashboard, and open it in a browser if one is available."""
-    from ..web.server import Server  # Imported late: other commands do not need it.
-    from ..web.site import Site
+    from ..web.server import DashboardServer  # Imported late: other commands do not need it.
+    from ..web.site import Dashboard
 
-    site = Site(client, read_only=args.read_only)
+    site = Dashboard(client, read_only=args.read_only)
     if args.print_token:
         print(site.tokens()[0])
         return True
@@ -24,7 +24,7 @@ async def ui(client: Client, args: argparse.Namespace) -> bool:
     # Log dashboard actions to the terminal, as a node does.
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("zhero").setLevel(logging.INFO)
-    async with Server(site, host, port) as web:
+    async with DashboardServer(site, host, port) as web:
         link = site.link(web.url)
         print(link, flush=True)
         if not args.no_browser and not webbrowser.open(link):

@@ -12,7 +12,7 @@ from typing import Any
 
 from ..hub import Hub
 from ..web.messages import Request
-from ..web.site import Site, Source
+from ..web.site import Dashboard, Source
 from .backend import Backend
 from .contract import task_backends
 
@@ -34,19 +34,19 @@ def dashboard(request: Any, path: str) -> Any:
         return redirect_to_login(request.get_full_path())
     if not (user.is_active and user.is_staff):
         raise PermissionDenied
-    return _respond(Site(_hub(), lambda _: user.get_username(), read_only=not user.is_superuser), request, path)
+    return _respond(Dashboard(_hub(), lambda _: user.get_username(), read_only=not user.is_superuser), request, path)
 
 
 @non_atomic_requests  # a probe must not fail because the database is down
 def monitoring(request: Any, path: str) -> Any:
     """Serve the probes and the metrics, which need no login."""
-    return _respond(Site(_hub(), lambda _: False), request, path)
+    return _respond(Dashboard(_hub(), lambda _: False), request, path)
 
 
 vars(monitoring)["login_required"] = False  # The effect of `login_not_required`, which Django before 5.1 lacks.
 
 
-def _respond(app: Site, request: Any, path: str) -> Any:
+def _respond(app: Dashboard, request: Any, path: str) -> Any:
     web_request = Request(
         request.method,
         f"/{path}",
@@ -57,7 +57,7 @@ def _respond(app: Site, request: Any, path: str) -> Any:
     )
     loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
     try:
-        response = loop.run_until_complete(app.answer(web_request))
+        response = loop.run_until_complete(app.handle(web_request))
     finally:
         loop.close()
     return HttpResponse(response.body, status=response.status, headers=dict(response.all_headers()))

@@ -12,7 +12,7 @@ from .gateways import ASGI, WSGI, asgi
 from .gateways import wsgi as _wsgi
 from .guard import HOW_TO_GET_TOKEN, Allow, ReadOnly, local
 from .messages import Request
-from .site import Site, Source
+from .site import Dashboard, Source
 
 __all__ = ["Request", "app", "local", "wsgi"]
 
@@ -41,7 +41,7 @@ def app(
     Raises:
         ConfigError: A token is malformed, or both `allow` and `token` are given.
     """
-    return asgi(_mount(Site(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
+    return asgi(_mount(Dashboard(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
 
 
 def wsgi(
@@ -53,10 +53,10 @@ def wsgi(
     metrics_token: str | None = None,
 ) -> WSGI:
     """Return the dashboard as a WSGI application. See `app` for the arguments and errors."""
-    return _wsgi(_mount(Site(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
+    return _wsgi(_mount(Dashboard(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
 
 
-def _mount(site: Site) -> Site:
+def _mount(site: Dashboard) -> Dashboard:
     if site.derives_token:
         LOG.warning("! the dashboard needs a token: %s, or pass allow= or token=", HOW_TO_GET_TOKEN)
     return site

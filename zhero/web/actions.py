@@ -16,16 +16,16 @@ from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..tasks.task import internals
 from ..views.log import sanitize_untrusted
 
-IDS_MAX = 1_000
+IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
-CANCEL_S = 5.0
+CANCEL_TIMEOUT_S = 5.0
 """The time to wait for a cancelled job to stop. After that, the cancellation is reported as requested."""
 
-Asked = dict[str, Any]
-Action = Callable[[Hub, Asked], Awaitable[Any]]
+Payload = dict[str, Any]
+Action = Callable[[Hub, Payload], Awaitable[Any]]
 
 
-async def act(hub: Hub, name: str, body: bytes, who: str) -> dict[str, Any]:
+async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, Any]:
     """Run an action, log it, and return the JSON response.
 
     Args:
@@ -38,129 +38,129 @@ async def act(hub: Hub, name: str, body: bytes, who: str) -> dict[str, Any]:
         ParamsInvalid: The body is not valid for this action.
     """
     try:
-        asked = json.loads(body)
+        payload = json.loads(body)
     except (ValueError, RecursionError) as error:
         raise ParamsInvalid(f"the body is not valid JSON: {error}") from None
-    if not isinstance(asked, dict):
+    if not isinstance(payload, dict):
         raise ParamsInvalid("send a JSON object")
-    asked = cast("Asked", asked)
-    done = await ACTIONS[name](hub, asked)
-    shown = {key: value for key, value in asked.items() if key != "params"}  # Task arguments may be sensitive.
+    payload = cast("Payload", payload)
+    result = await ACTIONS[name](hub, payload)
+    logged = {key: value for key, value in payload.items() if key != "params"}  # Task arguments may be sensitive.
     LOG.info(
         "· dashboard action user=%s action=%s request=%s",
-        sanitize_untrusted(who),
+        sanitize_untrusted(user),
         name,
-        sanitize_untrusted(json.dumps(shown)),
+        sanitize_untrusted(json.dumps(logged)),
     )
-    return {"done": done}
+    return {"done": result}
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-async def _retry(hub: Hub, asked: Asked) -> int:
-    return await _of_letters(hub, asked, hub.retry)
+async def _retry(hub: Hub, payload: Payload) -> int:
+    return await _apply_to_dead_letters(hub, payload, hub.retry)
 
 
-async def _discard(hub: Hub, asked: Asked) -> int:
-    return await _of_letters(hub, asked, hub.discard)
+async def _discard(hub: Hub, payload: Payload) -> int:
+    return await _apply_to_dead_letters(hub, payload, hub.discard)
 
 
-async def _of_letters(hub: Hub, asked: Asked, act: Callable[[str], Awaitable[bool]]) -> int:
+async def _apply_to_dead_letters(hub: Hub, payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
     """Apply an operation to the dead letters that the request selects, and return how many it affected."""
-    if asked.get("all") is True:
-        task, text = _text(asked, "task", optional=True), _text(asked, "text", optional=True)
-        return await for_each_dead_letter(hub, task or None, act, text)
-    return await _each(asked, act)
+    if payload.get("all") is True:
+        task, text = _string_field(payload, "task", optional=True), _string_field(payload, "text", optional=True)
+        return await for_each_dead_letter(hub, task or None, operation, text)
+    return await _apply_to_ids(payload, operation)
 
 
-async def _cancel(hub: Hub, asked: Asked) -> int:
+async def _cancel(hub: Hub, payload: Payload) -> int:
     async def cancel(job_id: str) -> bool:
         try:
-            async with asyncio.timeout(CANCEL_S):
+            async with asyncio.timeout(CANCEL_TIMEOUT_S):
                 return await hub.cancel(job_id)
         except TimeoutError:  # The job was asked to stop and is still stopping.
             return True
 
-    return await _each(asked, cancel)
+    return await _apply_to_ids(payload, cancel)
 
 
-async def _each(asked: Asked, act: Callable[[str], Awaitable[bool]]) -> int:
-    ids = asked.get("ids")
-    if not isinstance(ids, list) or not all(isinstance(it, str) for it in cast("list[object]", ids)):
+async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
+    ids = payload.get("ids")
+    if not isinstance(ids, list) or not all(isinstance(item, str) for item in cast("list[object]", ids)):
         raise ParamsInvalid("ids: expected a list of job ids")
-    if len(cast("list[object]", ids)) > IDS_MAX:
-        raise ParamsInvalid(f"ids: at most {IDS_MAX} are allowed")
+    if len(cast("list[object]", ids)) > IDS_MAX_COUNT:
+        raise ParamsInvalid(f"ids: at most {IDS_MAX_COUNT} are allowed")
 
-    async def one(job_id: str) -> bool:
+    async def apply(job_id: str) -> bool:
         try:
-            return await act(job_id)
+            return await operation(job_id)
         except JobNotFound:  # The job has finished, or another user acted first.
             return False
 
-    return sum(await asyncio.gather(*map(one, cast("list[str]", ids))))
+    return sum(await asyncio.gather(*map(apply, cast("list[str]", ids))))
 
 
-async def _enqueue(hub: Hub, asked: Asked) -> str:
+async def _enqueue(hub: Hub, payload: Payload) -> str:
     """Enqueue a job and return its id. The arguments arrive as strings and are converted to the annotated types."""
-    name, texts = _text(asked, "task"), asked.get("params", {})
-    if not isinstance(texts, dict) or not all(isinstance(it, str) for it in cast("Asked", texts).values()):
+    name, texts = _string_field(payload, "task"), payload.get("params", {})
+    if not isinstance(texts, dict) or not all(isinstance(value, str) for value in cast("Payload", texts).values()):
         raise ParamsInvalid("params: expected an object with string values")
     texts = cast("dict[str, str]", texts)
-    found = hub.find_task(name)
-    if found is None:
+    task = hub.find_task(name)
+    if task is None:
         return (await enqueue_from_shell(hub, name, {}, texts, NO_OPTIONS)).id
-    return (await hub.enqueue(name, internals(found).read_typed({}, texts))).id
+    return (await hub.enqueue(name, internals(task).read_typed({}, texts))).id
 
 
 # --- tasks and schedules ------------------------------------------------------------------------------------------
 
 
-async def _pause(hub: Hub, asked: Asked) -> list[str]:
+async def _pause(hub: Hub, payload: Payload) -> list[str]:
     """Pause a task, and return the names of members that did not reply."""
-    minutes = asked.get("minutes")
+    minutes = payload.get("minutes")
     if minutes is not None and (not isinstance(minutes, int | float) or isinstance(minutes, bool) or minutes <= 0):
         raise ParamsInvalid("minutes: expected a positive number or null")
     try:
         until = None if minutes is None else timedelta(minutes=minutes)
     except (OverflowError, ValueError):
         raise ParamsInvalid("minutes: the number is too large") from None
-    return await hub.pause(_text(asked, "task"), until=until)
+    return await hub.pause(_string_field(payload, "task"), until=until)
 
 
-async def _resume(hub: Hub, asked: Asked) -> bool:
+async def _resume(hub: Hub, payload: Payload) -> bool:
     """End all pauses of a task, and return whether there were any."""
-    name = _text(asked, "task")
-    lifted = [await hub.resume(name, it.where) for it in (await hub.status()).pauses if it.name == name]
-    return any(lifted)
+    name = _string_field(payload, "task")
+    resumed = [await hub.resume(name, pause.where) for pause in (await hub.status()).pauses if pause.name == name]
+    return any(resumed)
 
 
-async def _start_task(hub: Hub, asked: Asked) -> bool:
-    return await hub.start_task(_text(asked, "task"))
+async def _start_task(hub: Hub, payload: Payload) -> bool:
+    return await hub.start_task(_string_field(payload, "task"))
 
 
-async def _stop_task(hub: Hub, asked: Asked) -> bool:
-    return await hub.stop_task(_text(asked, "task"))
+async def _stop_task(hub: Hub, payload: Payload) -> bool:
+    return await hub.stop_task(_string_field(payload, "task"))
 
 
-async def _run_plan(hub: Hub, asked: Asked) -> str:
-    return (await hub.run_plan(_text(asked, "name"))).id
+async def _run_plan(hub: Hub, payload: Payload) -> str:
+    return (await hub.run_plan(_string_field(payload, "name"))).id
 
 
-async def _pause_plan(hub: Hub, asked: Asked) -> None:
-    await hub.pause_plan(_text(asked, "name"))
+async def _pause_plan(hub: Hub, payload: Payload) -> None:
+    await hub.pause_plan(_string_field(payload, "name"))
 
 
-async def _resume_plan(hub: Hub, asked: Asked) -> None:
-    await hub.resume_plan(_text(asked, "name"))
+async def _resume_plan(hub: Hub, payload: Payload) -> None:
+    await hub.resume_plan(_string_field(payload, "name"))
 
 
-async def _remove_plan(hub: Hub, asked: Asked) -> None:
-    await hub.remove_plan(_text(asked, "name"))
+async def _remove_plan(hub: Hub, payload: Payload) -> None:
+    await hub.remove_plan(_string_field(payload, "name"))
 
 
-def _text(asked: Asked, name: str, *, optional: bool = False) -> str:
-    value = asked.get(name)
+def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str:
+    value = payload.get(name)
     if value is None and optional:
         return ""
     if not isinstance(value, str) or not value:

@@ -8,8 +8,8 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import parse_qsl
 
-from .messages import BODY_MAX_BYTES, Request, Response, text
-from .site import Site
+from .messages import BODY_MAX_BYTES, Request, Response, text_response
+from .site import Dashboard
 
 Scope = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
@@ -17,59 +17,59 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 ASGI = Callable[[Scope, Receive, Send], Awaitable[None]]
 WSGI = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
-_TOO_LARGE = text(413, "the request is too large")
+_TOO_LARGE = text_response(413, "the request is too large")
 
 
-def asgi(site: Site) -> ASGI:
+def asgi(site: Dashboard) -> ASGI:
     """Wrap the dashboard as an ASGI application, for Starlette, FastAPI, Litestar, Django or a bare server."""
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            await _live(receive, send)
+            await _handle_lifespan(receive, send)
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close", "code": 1000})
         elif scope["type"] == "http":
-            body = await _body(receive) if scope["method"] not in ("GET", "HEAD") else b""
-            response = _TOO_LARGE if body is None else await _answer(site, scope, body)
+            body = await _read_body(receive) if scope["method"] not in ("GET", "HEAD") else b""
+            response = _TOO_LARGE if body is None else await _handle_asgi(site, scope, body)
             headers = [(name.lower().encode(), value.encode()) for name, value in response.all_headers()]
             await send({"type": "http.response.start", "status": response.status, "headers": headers})
-            sent = b"" if scope["method"] == "HEAD" else response.body
-            await send({"type": "http.response.body", "body": sent})
+            response_body = b"" if scope["method"] == "HEAD" else response.body
+            await send({"type": "http.response.body", "body": response_body})
 
     return app
 
 
-async def _live(receive: Receive, send: Send) -> None:
+async def _handle_lifespan(receive: Receive, send: Send) -> None:
     while (await receive())["type"] != "lifespan.shutdown":
         await send({"type": "lifespan.startup.complete"})
     await send({"type": "lifespan.shutdown.complete"})
 
 
-async def _body(receive: Receive) -> bytes | None:
+async def _read_body(receive: Receive) -> bytes | None:
     """Read the request body. Return None if it exceeds `BODY_MAX_BYTES`."""
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
     while True:
         message = await receive()
-        part = message.get("body", b"")
-        parts.append(part)
-        size += len(part)
+        chunk = message.get("body", b"")
+        chunks.append(chunk)
+        size += len(chunk)
         if size > BODY_MAX_BYTES:
             return None
         if message["type"] != "http.request" or not message.get("more_body"):
-            return b"".join(parts)
+            return b"".join(chunks)
 
 
-async def _answer(site: Site, scope: Scope, body: bytes) -> Response:
+async def _handle_asgi(site: Dashboard, scope: Scope, body: bytes) -> Response:
     root, path = scope.get("root_path", ""), scope["path"]
-    below = path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
-    if not below:
-        return _with_slash(path)
+    subpath = path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
+    if not subpath:
+        return _redirect_to_slash(path)
     client = scope.get("client")
-    return await site.answer(
+    return await site.handle(
         Request(
             scope["method"],
-            below,
+            subpath,
             dict(parse_qsl(scope.get("query_string", b"").decode("latin-1"), keep_blank_values=True)),
             {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]},
             body,
@@ -80,21 +80,21 @@ async def _answer(site: Site, scope: Scope, body: bytes) -> Response:
     )
 
 
-def wsgi(site: Site) -> WSGI:
+def wsgi(site: Dashboard) -> WSGI:
     """Wrap the dashboard as a WSGI application, for Flask or Django."""
 
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        response = _answer_sync(site, environ)
+        response = _handle_wsgi(site, environ)
         start_response(f"{response.status} {HTTPStatus(response.status).phrase}", response.all_headers())
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [response.body]
 
     return app
 
 
-def _answer_sync(site: Site, environ: dict[str, Any]) -> Response:
+def _handle_wsgi(site: Dashboard, environ: dict[str, Any]) -> Response:
     path = environ.get("PATH_INFO", "").encode("latin-1").decode(errors="replace")
     if not path:
-        return _with_slash(environ.get("SCRIPT_NAME", "").encode("latin-1").decode(errors="replace"))
+        return _redirect_to_slash(environ.get("SCRIPT_NAME", "").encode("latin-1").decode(errors="replace"))
     length = environ.get("CONTENT_LENGTH") or "0"
     if not length.isdecimal() or len(length) > 10 or int(length) > BODY_MAX_BYTES:
         return _TOO_LARGE
@@ -115,11 +115,11 @@ def _answer_sync(site: Site, environ: dict[str, Any]) -> Response:
     )
     loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
     try:
-        return loop.run_until_complete(site.answer(request))
+        return loop.run_until_complete(site.handle(request))
     finally:
         loop.close()
 
 
-def _with_slash(path: str) -> Response:
+def _redirect_to_slash(path: str) -> Response:
     """Redirect to the path with a trailing slash, which the page's relative links require."""
-    return text(307, "", Location=f"{path.rpartition('/')[2]}/")
+    return text_response(307, "", Location=f"{path.rpartition('/')[2]}/")

@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from hmac import compare_digest
 from urllib.parse import urlsplit
 
-from .messages import Request, Response, text
+from .messages import Request, Response, text_response
 from .tokens import bearer_token, matches
 
 Allow = Callable[[Request], bool | str | Awaitable[bool | str | None] | None]
 """A function that decides whether a request may view the dashboard. A string grants access and names the user."""
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
-WRONG_S = 0.5
+WRONG_PASSWORD_DELAY_S = 0.5
 """The delay of the reply to a wrong password."""
 HOW_TO_GET_TOKEN = "run `zhero ui --print-token` with the application's directory, user and environment"
 
@@ -54,7 +54,7 @@ def local(request: Request) -> bool:
     return _is_loopback(request.client) and is_local_name and not is_proxied
 
 
-def by_password(password: str) -> Allow:
+def password_check(password: str) -> Allow:
     """Return an `Allow` function for HTTP basic authentication with this password and any user name."""
 
     async def allow(request: Request) -> str | None:
@@ -67,7 +67,7 @@ def by_password(password: str) -> Allow:
             return None
         if compare_digest(presented.encode(), password.encode()):
             return name or "somebody"
-        await asyncio.sleep(WRONG_S)
+        await asyncio.sleep(WRONG_PASSWORD_DELAY_S)
         return None
 
     return allow
@@ -84,15 +84,20 @@ class Guard:
     """
 
     def __init__(
-        self, allow: Allow | None, tokens: Callable[[], Sequence[str]], read_only: ReadOnly, *, asks: bool = False
+        self,
+        allow: Allow | None,
+        tokens: Callable[[], Sequence[str]],
+        read_only: ReadOnly,
+        *,
+        uses_basic_auth: bool = False,
     ) -> None:
         self.uses_token = allow is None
         self._allow: Allow = self._has_token if allow is None else allow
         self._tokens = tokens
         self._read_only = read_only
-        self._asks = asks
+        self._uses_basic_auth = uses_basic_auth
 
-    async def let_in(self, request: Request) -> Visitor | Response:
+    async def authorize(self, request: Request) -> Visitor | Response:
         """Return the visitor, or the response that refuses the request."""
         allowed = self._allow(request)
         if inspect.isawaitable(allowed):
@@ -116,26 +121,26 @@ class Guard:
         return Response(200, b"logged in\n", headers={"Set-Cookie": f"{name}={token}; HttpOnly; SameSite=Lax{secure}"})
 
     def _has_token(self, request: Request) -> bool:
-        cookies = (it.strip().partition("=") for it in request.headers.get("cookie", "").split(";"))
+        cookies = (item.strip().partition("=") for item in request.headers.get("cookie", "").split(";"))
         presented = [bearer_token(request), *(value for name, _, value in cookies if name.startswith(_COOKIE_PREFIX))]
         tokens = self._tokens() if any(presented) else ()
-        return any(matches(it, tokens) for it in presented)
+        return any(matches(item, tokens) for item in presented)
 
     def _refusal(self) -> Response:
-        if self._asks:
+        if self._uses_basic_auth:
             return Response(401, b"A password is required.\n", headers={"WWW-Authenticate": 'Basic realm="zhero"'})
         if self.uses_token:
-            return text(403, f"The dashboard needs a token. To get it, {HOW_TO_GET_TOKEN}.")
-        return text(403, "You are not allowed to see this page.")
+            return text_response(403, f"The dashboard needs a token. To get it, {HOW_TO_GET_TOKEN}.")
+        return text_response(403, "You are not allowed to see this page.")
 
 
-def why_foreign(request: Request) -> str:
+def csrf_error(request: Request) -> str:
     """Return why a state-changing request may be a cross-site forgery, or an empty string.
 
     A form cannot send JSON, and a script cannot send it without revealing its origin.
     """
-    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if kind != "application/json":
+    content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if content_type != "application/json":
         return "send application/json"
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if site is not None:

@@ -10,7 +10,7 @@ from typing import Any
 BODY_MAX_BYTES = 1024 * 1024
 """The maximum size of a request body."""
 
-_FOR_ALL = {
+_SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -48,21 +48,25 @@ class Response:
 
     status: int
     body: bytes
-    kind: str = "text/plain; charset=utf-8"
+    content_type: str = "text/plain; charset=utf-8"
     headers: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def all_headers(self) -> list[tuple[str, str]]:
         """Return the response's headers, together with the content, cache and security headers."""
-        own = {"Content-Type": self.kind, "Content-Length": str(len(self.body)), "Cache-Control": "no-store"}
-        return [*{**own, **_FOR_ALL, **self.headers}.items()]
+        defaults = {
+            "Content-Type": self.content_type,
+            "Content-Length": str(len(self.body)),
+            "Cache-Control": "no-store",
+        }
+        return [*{**defaults, **_SECURITY_HEADERS, **self.headers}.items()]
 
 
-def text(status: int, message: str, **headers: str) -> Response:
+def text_response(status: int, message: str, **headers: str) -> Response:
     """Return a plain-text response with one line."""
     return Response(status, f"{message}\n".encode(errors="backslashreplace"), headers=headers)
 
 
-def as_json(value: object, status: int = 200) -> Response:
+def json_response(value: object, status: int = 200) -> Response:
     """Return a JSON response."""
     # Escape everything except ASCII, so that lone surrogates cannot break the encoding and the output is safe to embed.
     return Response(status, json.dumps(value, separators=(",", ":")).encode(), "application/json")

@@ -18,9 +18,9 @@ from ..errors import Bug
 from ..hub import Hub
 from ..views.refusals import error_from_refusal
 
-KIND = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-_ENDS = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled"}
+_STATUS_BY_COUNTER = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled"}
 _STATES = {
     QUEUE_BY_STATE[state].value: state.value
     for state in (JobState.READY, JobState.ASSIGNED, JobState.DELAYED, JobState.RUNNING)
@@ -31,7 +31,7 @@ _Samples = Iterable[tuple[str, _Labels, float]]
 """The samples of one metric. Each has a suffix for the metric name, labels and a value."""
 
 
-async def metrics(hub: Hub) -> str:
+async def render_metrics(hub: Hub) -> str:
     """Query the cluster and return all metrics in the Prometheus text format.
 
     Raises:
@@ -48,146 +48,160 @@ async def metrics(hub: Hub) -> str:
 
 
 def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
-    here = [it for it in status.members if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
-    names = _names([*[it.member for it in here], *[it.member for it in stats.members]])
-    tasks = {it.member.incarnation: it.tasks for it in here}
+    active = [entry for entry in status.members if entry.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+    names = _node_labels([*[entry.member for entry in active], *[entry.member for entry in stats.members]])
+    tasks = {entry.member.incarnation: entry.tasks for entry in active}
     members = [
-        _with_zeros(it, {*tasks.get(it.member.incarnation, ())}, set[str]().union(*tasks.values()))
-        for it in stats.members
+        _with_zeros(entry, {*tasks.get(entry.member.incarnation, ())}, set[str]().union(*tasks.values()))
+        for entry in stats.members
     ]
-    yield from _of_jobs(members, names)
-    yield from _of_backlog(status, members)
-    yield _family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(here))])
-    yield _family("zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.unreachable))])
-    what = "Tasks that have waiting jobs but that no member defines"
-    yield _family("zhero_tasks_missing", "gauge", what, [("", {}, len(status.missing))])
-    what = "Number of active pauses"
-    yield _family("zhero_pauses", "gauge", what, [("", {}, len(status.pauses))])
+    yield from _job_families(members, names)
+    yield from _backlog_families(status, members)
+    yield _format_family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(active))])
+    yield _format_family(
+        "zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.unreachable))]
+    )
+    help_text = "Tasks that have waiting jobs but that no member defines"
+    yield _format_family("zhero_tasks_missing", "gauge", help_text, [("", {}, len(status.missing))])
+    help_text = "Number of active pauses"
+    yield _format_family("zhero_pauses", "gauge", help_text, [("", {}, len(status.pauses))])
     slots = [
-        ("", {"node": names[it.member.incarnation], "state": state}, count)
-        for it in here
-        for state, count in (("busy", min(it.busy, it.slots)), ("free", max(0, it.slots - it.busy)))
+        ("", {"node": names[entry.member.incarnation], "state": state}, count)
+        for entry in active
+        for state, count in (("busy", min(entry.busy, entry.slots)), ("free", max(0, entry.slots - entry.busy)))
     ]
-    yield _family("zhero_slots", "gauge", "Worker slots by member and state", slots)
+    yield _format_family("zhero_slots", "gauge", "Worker slots by member and state", slots)
 
-    def each(name: str, what: str, value: Mapping[Incarnation, int]) -> str:
-        return _family(name, "gauge", what, [("", {"node": names[life]}, count) for life, count in value.items()])
+    def gauge_by_member(name: str, help_text: str, value: Mapping[Incarnation, int]) -> str:
+        return _format_family(
+            name,
+            "gauge",
+            help_text,
+            [("", {"node": names[incarnation]}, count) for incarnation, count in value.items()],
+        )
 
-    yield each(
+    yield gauge_by_member(
         "zhero_jobs_degraded",
         "Under-replicated jobs by member",
-        {it.member.incarnation: it.degraded for it in here},
+        {entry.member.incarnation: entry.degraded for entry in active},
     )
-    yield each(
+    yield gauge_by_member(
         "zhero_owner",
         "1 for the elected leader, which holds the delayed queue",
-        {it.member.incarnation: int(it.owner) for it in here},
+        {entry.member.incarnation: int(entry.owner) for entry in active},
     )
-    yield each(
+    yield gauge_by_member(
         "zhero_member_lagging",
         "1 for a member whose event loop is lagging",
-        {it.member.incarnation: int(it.lagging) for it in here},
+        {entry.member.incarnation: int(entry.lagging) for entry in active},
     )
 
 
-def _of_backlog(status: ClusterStatus, members: list[MemberStats]) -> Iterator[str]:
-    rows: dict[str, list[list[int]]] = {task: [] for it in members for task in it.tasks}
-    for it in members:
-        for task, row in (it.backlog or {}).items():
+def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iterator[str]:
+    rows: dict[str, list[list[int]]] = {task: [] for entry in members for task in entry.tasks}
+    for entry in members:
+        for task, row in (entry.backlog or {}).items():
             rows.setdefault(task, []).append(row)
     backlog = [
         ("", {"task": task, "state": state}, sum(row[column] for row in rows[task]))
         for task in sorted(rows)
         for column, state in enumerate(("ready", "paused", "limited"))
     ]
-    yield _family("zhero_backlog_jobs", "gauge", "Waiting jobs by task and state", backlog)
+    yield _format_family("zhero_backlog_jobs", "gauge", "Waiting jobs by task and state", backlog)
     ages = [("", {"task": task}, max((row[3] for row in rows[task]), default=0) / 1000) for task in sorted(rows)]
-    yield _family("zhero_backlog_oldest_ready_seconds", "gauge", "Age of the oldest ready job by task", ages)
+    yield _format_family("zhero_backlog_oldest_ready_seconds", "gauge", "Age of the oldest ready job by task", ages)
 
     jobs = {state: status.queues.get(queue, 0) for queue, state in _STATES.items()} | {"dead": status.dead}
     for state in ("paused", "limited"):
         jobs[state] = sum(count for _, labels, count in backlog if labels["state"] == state)
         jobs["ready"] = max(0, jobs["ready"] - jobs[state])
-    yield _family("zhero_jobs", "gauge", "Jobs by state", [("", {"state": it}, count) for it, count in jobs.items()])
+    yield _format_family(
+        "zhero_jobs", "gauge", "Jobs by state", [("", {"state": entry}, count) for entry, count in jobs.items()]
+    )
     oldest_s = max((age for _, _, age in ages), default=0.0)
-    if any(it.backlog is None for it in members):  # 0.2.0 reports one age, which includes paused and limited jobs
+    if any(entry.backlog is None for entry in members):  # 0.2.0 reports one age, which includes paused and limited jobs
         oldest_s = max(oldest_s, status.waits_ms / 1000)
-    yield _family("zhero_oldest_ready_seconds", "gauge", "Age of the oldest ready job", [("", {}, oldest_s)])
+    yield _format_family("zhero_oldest_ready_seconds", "gauge", "Age of the oldest ready job", [("", {}, oldest_s)])
 
 
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
     """Add the missing series with the value 0. Prometheus sees no increase in a series that starts at 1."""
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
-    spans = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
-    return replace(stats, tasks=counts | stats.tasks, durations=spans | stats.durations)
+    durations = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
+    return replace(stats, tasks=counts | stats.tasks, durations=durations | stats.durations)
 
 
-def _of_jobs(members: list[MemberStats], names: Mapping[Incarnation, str]) -> Iterator[str]:
+def _job_families(members: list[MemberStats], names: Mapping[Incarnation, str]) -> Iterator[str]:
     rows = [
-        ({"task": task, "node": names[it.member.incarnation]}, counts)
-        for it in members
-        for task, counts in sorted(it.tasks.items())
+        ({"task": task, "node": names[entry.member.incarnation]}, counts)
+        for entry in members
+        for task, counts in sorted(entry.tasks.items())
     ]
-    for name, what in (("enqueued", "Jobs accepted"), ("started", "Runs started"), ("retried", "Runs retried")):
-        counted = [("", labels, counts.get(name, 0)) for labels, counts in rows]
-        yield _family(f"zhero_jobs_{name}_total", "counter", what, counted)
-    ends = [
+    for name, help_text in (("enqueued", "Jobs accepted"), ("started", "Runs started"), ("retried", "Runs retried")):
+        samples = [("", labels, counts.get(name, 0)) for labels, counts in rows]
+        yield _format_family(f"zhero_jobs_{name}_total", "counter", help_text, samples)
+    finished = [
         ("", {**labels, "status": status}, counts.get(name, 0))
         for labels, counts in rows
-        for name, status in _ENDS.items()
+        for name, status in _STATUS_BY_COUNTER.items()
     ]
-    yield _family("zhero_jobs_ended_total", "counter", "Finished jobs by status", ends)
-    spans = [
+    yield _format_family("zhero_jobs_ended_total", "counter", "Finished jobs by status", finished)
+    durations = [
         sample
-        for it in members
-        for task, cells in sorted(it.durations.items())
-        for sample in _histogram({"task": task, "node": names[it.member.incarnation]}, cells)
+        for entry in members
+        for task, cells in sorted(entry.durations.items())
+        for sample in _histogram({"task": task, "node": names[entry.member.incarnation]}, cells)
     ]
-    yield _family("zhero_job_duration_seconds", "histogram", "Duration of job runs", spans)
+    yield _format_family("zhero_job_duration_seconds", "histogram", "Duration of job runs", durations)
     waits = [
         sample
-        for it in members
-        if it.waits is not None
-        for task in sorted(it.tasks)
+        for entry in members
+        if entry.waits is not None
+        for task in sorted(entry.tasks)
         for sample in _histogram(
-            {"task": task, "node": names[it.member.incarnation]},
-            it.waits.get(task, [0] * (len(DURATION_BUCKETS_MS) + 2)),
+            {"task": task, "node": names[entry.member.incarnation]},
+            entry.waits.get(task, [0] * (len(DURATION_BUCKETS_MS) + 2)),
         )
     ]
-    yield _family("zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned", waits)
+    yield _format_family(
+        "zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned", waits
+    )
     lags = [
-        ("", {"node": names[it.member.incarnation]}, it.loop_lag_ms / 1000)
-        for it in members
-        if it.loop_lag_ms is not None
+        ("", {"node": names[entry.member.incarnation]}, entry.loop_lag_ms / 1000)
+        for entry in members
+        if entry.loop_lag_ms is not None
     ]
-    yield _family("zhero_loop_lag_seconds", "gauge", "Largest recent delay of the event loop", lags)
+    yield _format_family("zhero_loop_lag_seconds", "gauge", "Largest recent delay of the event loop", lags)
 
 
 def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels, float]]:
     total_ms, *counts = cells
-    sum_of = 0
+    cumulative = 0
     for limit_ms, count in zip(DURATION_BUCKETS_MS, counts, strict=False):
-        sum_of += count
-        yield "_bucket", {**labels, "le": f"{limit_ms / 1000:g}"}, sum_of
+        cumulative += count
+        yield "_bucket", {**labels, "le": f"{limit_ms / 1000:g}"}, cumulative
     yield "_bucket", {**labels, "le": "+Inf"}, sum(counts)
     yield "_sum", labels, total_ms / 1000
     yield "_count", labels, sum(counts)
 
 
-def _names(members: Iterable[MemberInfo]) -> dict[Incarnation, str]:
+def _node_labels(members: Iterable[MemberInfo]) -> dict[Incarnation, str]:
     """Return a unique `node` label for each member. Members may share a name, but series must not share labels."""
-    found = {it.incarnation: it.name for it in members}
-    times = Counter(found.values())
-    return {life: name if times[name] == 1 else f"{name} ({life.node.hex()[:8]})" for life, name in found.items()}
+    names = {entry.incarnation: entry.name for entry in members}
+    name_counts = Counter(names.values())
+    return {
+        incarnation: name if name_counts[name] == 1 else f"{name} ({incarnation.node.hex()[:8]})"
+        for incarnation, name in names.items()
+    }
 
 
-def _family(name: str, kind: str, what: str, samples: _Samples) -> str:
-    lines = [f"# HELP {name} {what}", f"# TYPE {name} {kind}"]
+def _format_family(name: str, kind: str, help_text: str, samples: _Samples) -> str:
+    lines = [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"]
     for suffix, labels, value in samples:
-        told = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
-        lines.append(f"{name}{suffix}{{{told}}} {value}" if told else f"{name}{suffix} {value}")
+        label_text = ",".join(f'{key}="{_escape_label(text)}"' for key, text in labels.items())
+        lines.append(f"{name}{suffix}{{{label_text}}} {value}" if label_text else f"{name}{suffix} {value}")
     return "\n".join(lines) + "\n"
 
 
-def _escaped(text: str) -> str:
+def _escape_label(text: str) -> str:
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

@@ -17,11 +17,11 @@ from ..runtime.cron import describe
 from ..tasks.task import Task, internals
 from ..views.models import ClusterView, JobView, JobViews, PlanView
 from ..views.refusals import error_from_refusal
-from .cutting import ROW_LENGTH, WHOLE_LENGTH, cut
+from .cutting import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
 
-PAGE_COUNT = 50
+PAGE_MAX_COUNT = 50
 """The number of jobs on one page of a list."""
-ENDED_WITHIN_S = 2.0
+RESULT_TIMEOUT_S = 2.0
 """The timeout for fetching the outcome of a job that is no longer in any queue."""
 
 Query = Mapping[str, str]
@@ -30,9 +30,9 @@ Screen = Callable[[Hub, Query], Awaitable[dict[str, Any]]]
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the cluster status, and the counters from which the page computes rates."""
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(task="")))
-    return _told(
-        cluster=_cluster_of(hub),
+    status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(task="")))
+    return _response(
+        cluster=_cluster_name(hub),
         queues=dict(status.queues),
         dead=status.dead,
         waits_ms=status.waits_ms,
@@ -40,7 +40,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         missing=status.missing,
         mixed=status.mixed,
         silent=status.silent,
-        pauses=[str(it) for it in status.pauses],
+        pauses=[str(item) for item in status.pauses],
         members=_members(status),
         totals=stats.totals,
         minutes=stats.minutes,
@@ -50,14 +50,14 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the members of the cluster."""
     status = await hub.status()
-    return _told(members=_members(status), silent=status.silent)
+    return _response(members=_members(status), silent=status.silent)
 
 
 def _members(status: ClusterView) -> list[dict[str, Any]]:
-    return [{**it.to_dict(), "tasks": len(it.tasks)} for it in status.members]
+    return [{**item.to_dict(), "tasks": len(item.tasks)} for item in status.members]
 
 
-def _cluster_of(hub: Hub) -> str:
+def _cluster_name(hub: Hub) -> str:
     if isinstance(hub, Client):
         return hub.cluster
     return hub.settings.cluster or "" if isinstance(hub, Node) else ""
@@ -68,14 +68,14 @@ def _cluster_of(hub: Hub) -> str:
 
 async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of jobs from one queue or from all queues, in the order in which they are due."""
-    found = await hub.all_jobs(
+    page = await hub.all_jobs(
         query.get("task") or None,
         queue=_queue(query),
         text=query.get("text", ""),
-        limit=PAGE_COUNT,
+        limit=PAGE_MAX_COUNT,
         after=query.get("after") or None,
     )
-    return _listed(found)
+    return _job_list_response(page)
 
 
 def _queue(query: Query) -> str | None:
@@ -85,45 +85,45 @@ def _queue(query: Query) -> str | None:
 
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of dead letters, newest first."""
-    found = await hub.failed_jobs(
-        query.get("task") or None, text=query.get("text", ""), limit=PAGE_COUNT, after=query.get("after") or None
+    page = await hub.failed_jobs(
+        query.get("task") or None, text=query.get("text", ""), limit=PAGE_MAX_COUNT, after=query.get("after") or None
     )
-    return _listed(found)
+    return _job_list_response(page)
 
 
-def _listed(found: JobViews) -> dict[str, Any]:
-    return _told(jobs=[_row(it) for it in found.values()], total=found.total, more=found.more, silent=found.silent)
+def _job_list_response(page: JobViews) -> dict[str, Any]:
+    return _response(jobs=[_row(item) for item in page.values()], total=page.total, more=page.more, silent=page.silent)
 
 
 def _row(job: JobView) -> dict[str, Any]:
-    told = job.to_dict()
-    del told["traceback"]
-    return {**cut(told, ROW_LENGTH), "id": job.id}
+    fields = job.to_dict()
+    del fields["traceback"]
+    return {**truncate(fields, ROW_MAX_LENGTH), "id": job.id}
 
 
 async def job(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one job. For a finished job, return its outcome if the result store still has it."""
     job_id = query.get("id", "")
     try:
-        found = await hub.job(job_id)
+        view = await hub.job(job_id)
     except JobNotFound:
-        return _told(job={"id": job_id, **await _ended(hub, job_id)})
-    return _told(job={**cut(found, WHOLE_LENGTH), "id": job_id})
+        return _response(job={"id": job_id, **await _finished_job_fields(hub, job_id)})
+    return _response(job={**truncate(view, DETAIL_MAX_LENGTH), "id": job_id})
 
 
 async def stack(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the current stack trace of a running job, or "" if no node reports one."""
-    return _told(stack=await hub.stack(query.get("id", "")))
+    return _response(stack=await hub.stack(query.get("id", "")))
 
 
-async def _ended(hub: Hub, job_id: str) -> dict[str, Any]:
+async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
     try:
-        result = await hub.result(job_id, ENDED_WITHIN_S)
+        result = await hub.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
-        return {"state": "failed", "error": cut(str(error), WHOLE_LENGTH)}
+        return {"state": "failed", "error": truncate(str(error), DETAIL_MAX_LENGTH)}
     except TimeoutError:
         raise JobNotFound(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
-    return {"state": "succeeded", "result": cut(result, WHOLE_LENGTH)}
+    return {"state": "succeeded", "result": truncate(result, DETAIL_MAX_LENGTH)}
 
 
 # --- tasks --------------------------------------------------------------------------------------------------------
@@ -131,41 +131,43 @@ async def _ended(hub: Hub, job_id: str) -> dict[str, Any]:
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     """Return each task with its member count, counters, durations and pauses."""
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(per_member=True)))
-    at: dict[str, int] = {}
+    status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(per_member=True)))
+    member_counts: dict[str, int] = {}
     for member in status.members:
         if member.standing == "alive":
             for name in member.tasks:
-                at[name] = at.get(name, 0) + 1
-    spans = _spans(stats)
+                member_counts[name] = member_counts.get(name, 0) + 1
+    histograms = _merged_histograms(stats)
     pauses: dict[str, list[dict[str, Any]]] = {}
-    for it in status.pauses:
-        pauses.setdefault(it.name, []).append(cut(it, ROW_LENGTH))
-    return _told(
+    for item in status.pauses:
+        pauses.setdefault(item.name, []).append(truncate(item, ROW_MAX_LENGTH))
+    return _response(
         tasks=[
             {
                 "name": name,
-                "members": at.get(name, 0),
+                "members": member_counts.get(name, 0),
                 "counts": stats.tasks.get(name, {}),
                 "pauses": pauses.get(name, []),
-                **_durations(spans.get(name, [])),
+                **_duration_summary(histograms.get(name, [])),
             }
-            for name in sorted({*at, *stats.tasks, *pauses} - {SCHEDULE_TASK})  # Schedules have their own screen.
+            for name in sorted(
+                {*member_counts, *stats.tasks, *pauses} - {SCHEDULE_TASK}
+            )  # Schedules have their own screen.
         ],
         silent=status.silent,
     )
 
 
-def _spans(stats: Stats) -> dict[str, list[int]]:
+def _merged_histograms(stats: Stats) -> dict[str, list[int]]:
     """Return the duration histogram of each task, summed over all members."""
-    spans: dict[str, list[int]] = {}
-    for of_member in stats.members:
-        for name, cells in of_member.durations.items():
-            spans[name] = [sum(both) for both in zip(spans.get(name, [0] * len(cells)), cells, strict=True)]
-    return spans
+    histograms: dict[str, list[int]] = {}
+    for member_stats in stats.members:
+        for name, cells in member_stats.durations.items():
+            histograms[name] = [sum(pair) for pair in zip(histograms.get(name, [0] * len(cells)), cells, strict=True)]
+    return histograms
 
 
-async def _stats(hub: Hub, call: GetStats) -> Stats:
+async def _fetch_stats(hub: Hub, call: GetStats) -> Stats:
     answer = await hub.ask(call)
     if isinstance(answer, Refused):
         raise error_from_refusal(answer)
@@ -174,7 +176,7 @@ async def _stats(hub: Hub, call: GetStats) -> Stats:
     return answer
 
 
-def _durations(cells: list[int]) -> dict[str, float | None]:
+def _duration_summary(cells: list[int]) -> dict[str, float | None]:
     """Return the mean and the 95th percentile of a duration histogram, in milliseconds. None means unknown.
 
     The first cell of the histogram is the sum of all durations, and the others are the counts of its buckets.
@@ -182,46 +184,46 @@ def _durations(cells: list[int]) -> dict[str, float | None]:
     runs = sum(cells[1:])
     if not runs:
         return {"mean_ms": None, "most_ms": None}
-    seen = 0
-    most_ms: float | None = None
+    cumulative = 0
+    p95_ms: float | None = None
     for limit_ms, count in zip(DURATION_BUCKETS_MS, cells[1:], strict=False):
-        seen += count
-        if seen >= 0.95 * runs:
-            most_ms = limit_ms
+        cumulative += count
+        if cumulative >= 0.95 * runs:
+            p95_ms = limit_ms
             break
-    return {"mean_ms": cells[0] / runs, "most_ms": most_ms}
+    return {"mean_ms": cells[0] / runs, "most_ms": p95_ms}
 
 
 async def task(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the details of one task: its last hour, durations, members, options and parameters."""
     name = query.get("name", "")
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(per_member=True, task=name)))
-    spans = _spans(stats).get(name, [])
-    known = [it for it in status.members if name in it.tasks and it.standing == "alive"]
-    if not (known or name in stats.tasks or any(it.name == name for it in status.pauses)):
+    status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(per_member=True, task=name)))
+    histogram = _merged_histograms(stats).get(name, [])
+    defining_members = [item for item in status.members if name in item.tasks and item.standing == "alive"]
+    if not (defining_members or name in stats.tasks or any(item.name == name for item in status.pauses)):
         raise TaskNotFound(f"no member has a task {name!r}")
-    return _told(
+    return _response(
         name=name,
-        **_described(hub.find_task(name)),
-        members=[{"name": it.name, "runs": _runs_at(stats, it.name, name)} for it in known],
+        **_describe_task(hub.find_task(name)),
+        members=[{"name": item.name, "runs": _run_count(stats, item.name, name)} for item in defining_members],
         counts=stats.tasks.get(name, {}),
         minutes=stats.minutes,
-        spans=[*zip([*DURATION_BUCKETS_MS, None], spans[1:], strict=False)],
-        **_durations(spans),
-        pauses=[cut(it, ROW_LENGTH) for it in status.pauses if it.name == name],
+        spans=[*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
+        **_duration_summary(histogram),
+        pauses=[truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],
         silent=status.silent,
     )
 
 
-def _runs_at(stats: Stats, member: str, task: str) -> int:
-    return sum(sum(it.durations.get(task, [0])[1:]) for it in stats.members if it.member.name == member)
+def _run_count(stats: Stats, member: str, task: str) -> int:
+    return sum(sum(item.durations.get(task, [0])[1:]) for item in stats.members if item.member.name == member)
 
 
-def _described(found: Task | None) -> dict[str, Any]:
+def _describe_task(task: Task | None) -> dict[str, Any]:
     """Describe a task's parameters and options. `params` is None if this process does not have the task."""
-    if found is None:
+    if task is None:
         return {"description": "", "params": None, "options": {}}
-    definition, spec = internals(found).definition, internals(found).spec
+    definition, spec = internals(task).definition, internals(task).spec
     options = {
         "retries": definition.retries,
         "timeout": None if definition.timeout_ms is None else definition.timeout_ms / 1000,
@@ -229,10 +231,10 @@ def _described(found: Task | None) -> dict[str, Any]:
         "scope": spec.scope,
     }
     return {
-        "description": found.description,
+        "description": task.description,
         "params": [
-            {"name": name, "hint": hint[:ROW_LENGTH], "default": default and default[:ROW_LENGTH]}
-            for name, (hint, default) in internals(found).described_params().items()
+            {"name": name, "hint": hint[:ROW_MAX_LENGTH], "default": default and default[:ROW_MAX_LENGTH]}
+            for name, (hint, default) in internals(task).described_params().items()
         ],
         "options": options,
     }
@@ -243,27 +245,27 @@ def _described(found: Task | None) -> dict[str, Any]:
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the periodic tasks, and the schedules that were created at runtime."""
-    status, made = await asyncio.gather(hub.status(), hub.plans())
-    return _told(
-        tasks=[{**it.to_dict(), "when": _when(it)} for it in status.plans],
+    status, runtime_schedules = await asyncio.gather(hub.status(), hub.plans())
+    return _response(
+        tasks=[{**item.to_dict(), "when": _describe_cron(item)} for item in status.plans],
         plans=[
             {
-                **cut(it.to_dict(), ROW_LENGTH),
-                "name": it.name,
-                "when": None if it.cron is None else describe(f"{it.cron} {it.tz}"),
+                **truncate(item.to_dict(), ROW_MAX_LENGTH),
+                "name": item.name,
+                "when": None if item.cron is None else describe(f"{item.cron} {item.tz}"),
             }
-            for it in made
+            for item in runtime_schedules
         ],
         silent=status.silent,
     )
 
 
-def _when(plan: PlanView) -> str | None:
+def _describe_cron(plan: PlanView) -> str | None:
     """Describe a cron schedule in English. Return None for an interval schedule."""
     return describe(f"{plan.cron} {plan.tz}") if plan.cron else None
 
 
-def _told(**fields: Any) -> dict[str, Any]:
+def _response(**fields: Any) -> dict[str, Any]:
     """Add the server's time to a response. The page compares timestamps with it, as its own clock may be wrong."""
     return {"now": datetime.now(UTC).isoformat(), **fields}
 

@@ -21,14 +21,14 @@ from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from ..errors import BindFailed
-from .messages import BODY_MAX_BYTES, Request, Response, text
-from .site import Site
+from .messages import BODY_MAX_BYTES, Request, Response, text_response
+from .site import Dashboard
 
 HEAD_MAX_BYTES = 32 * 1024
-CONNECTIONS_MAX = 100
-IDLE_S = 75.0
+CONNECTIONS_MAX_COUNT = 100
+IDLE_TIMEOUT_S = 75.0
 """The time for which a connection stays open between requests."""
-REQUEST_S = 15.0
+REQUEST_TIMEOUT_S = 15.0
 """The time that a client may take to send a request, or to receive a response."""
 LINGER_S = 1.0
 """The time spent reading the rest of a refused request. Closing with unread input would discard the response."""
@@ -39,14 +39,14 @@ class _HeadTooLarge(Exception):
     """The request line and headers exceed `HEAD_MAX_BYTES`."""
 
 
-class _Input(io.RawIOBase):
+class _DeadlineReader(io.RawIOBase):
     """A socket reader with a deadline for all reads together, so that a trickle of bytes cannot extend it."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._deadline = 0.0
 
-    def allow(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
 
     def readable(self) -> bool:
@@ -60,7 +60,7 @@ class _Input(io.RawIOBase):
         return self._connection.recv_into(buffer)
 
 
-class _Reader(io.BufferedReader):
+class _HeadLimitedReader(io.BufferedReader):
     """A buffered reader that limits the total size of the lines in a request head."""
 
     head_bytes = 0
@@ -73,17 +73,17 @@ class _Reader(io.BufferedReader):
         return line
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _HTTPHandler(BaseHTTPRequestHandler):
     """The handler for the requests of one connection."""
 
     protocol_version = "HTTP/1.1"
     default_request_version = "HTTP/1.0"  # HTTP/0.9 responses would have no status line
     disable_nagle_algorithm = True
 
-    def __init__(self, connection: socket.socket, peer: Any, answer: Callable[[Request], Response]) -> None:
-        self._answer = answer
-        self._input = _Input(connection)
-        self._reader = _Reader(self._input)
+    def __init__(self, connection: socket.socket, peer: Any, respond: Callable[[Request], Response]) -> None:
+        self._respond = respond
+        self._input = _DeadlineReader(connection)
+        self._reader = _HeadLimitedReader(self._input)
         self.requestline, self.command, self.request_version = "", "", self.default_request_version
         no_server: Any = None
         super().__init__(connection, peer, no_server)
@@ -94,9 +94,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.rfile = self._reader
 
     def handle_one_request(self) -> None:
-        self._input.allow(IDLE_S)
+        self._input.set_timeout(IDLE_TIMEOUT_S)
         self._reader.peek(1)
-        self._input.allow(REQUEST_S)
+        self._input.set_timeout(REQUEST_TIMEOUT_S)
         self._reader.head_bytes = 0
         try:
             super().handle_one_request()
@@ -136,10 +136,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.client_address[0],
             self.request_version.removeprefix("HTTP/"),
         )
-        self._send(self._answer(request))
+        self._send(self._respond(request))
 
     def _send(self, response: Response) -> None:
-        self.connection.settimeout(REQUEST_S)
+        self.connection.settimeout(REQUEST_TIMEOUT_S)
         self.send_response(response.status)
         for name, value in response.all_headers():
             self.send_header(name, value)
@@ -151,9 +151,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
         self.close_connection = True
-        self._send(text(code, message or "bad request"))
+        self._send(text_response(code, message or "bad request"))
         self.connection.shutdown(socket.SHUT_WR)
-        self._input.allow(LINGER_S)
+        self._input.set_timeout(LINGER_S)
         while self._reader.read1():
             pass
 
@@ -164,15 +164,15 @@ class _Handler(BaseHTTPRequestHandler):
         """Keep no access log."""
 
 
-class Server:
+class DashboardServer:
     """An HTTP server for the dashboard. It listens on one address inside an `async with` block."""
 
-    def __init__(self, site: Site, host: str, port: int) -> None:
+    def __init__(self, site: Dashboard, host: str, port: int) -> None:
         self._site = site
         self._host, self._port = host, port
         self._listeners: list[socket.socket] = []
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._slots = asyncio.Semaphore(CONNECTIONS_MAX_COUNT)
         # Maps each connection to whether its request is being handled. The connection that has waited longest for its
         # client comes first. Only the event loop uses this dict.
         self._connections: dict[socket.socket, bool] = {}
@@ -185,8 +185,8 @@ class Server:
         """
         self._loop = asyncio.get_running_loop()
         try:
-            found = await self._loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-            for family, _, _, _, address in dict.fromkeys(found):
+            addresses = await self._loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            for family, _, _, _, address in dict.fromkeys(addresses):
                 listener = socket.create_server((address[0], self._port, *address[2:]), family=family)
                 self._listeners.append(listener)
                 listener.setblocking(False)
@@ -194,9 +194,9 @@ class Server:
         except (OSError, OverflowError) as error:
             if not self._listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
                 number = error.errno if isinstance(error, OSError) else None
-                why = os.strerror(number) if number and number > 0 else error
-                raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {why}") from None
-        self._tasks.update(asyncio.create_task(self._accept(it)) for it in self._listeners)
+                reason = os.strerror(number) if number and number > 0 else error
+                raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {reason}") from None
+        self._tasks.update(asyncio.create_task(self._accept(listener)) for listener in self._listeners)
         return self
 
     async def __aexit__(
@@ -209,7 +209,7 @@ class Server:
         await asyncio.wait(self._tasks)
         for listener in self._listeners:
             listener.close()
-        for _ in range(CONNECTIONS_MAX):  # wait for the threads
+        for _ in range(CONNECTIONS_MAX_COUNT):  # wait for the threads
             await self._slots.acquire()
 
     @property
@@ -226,7 +226,7 @@ class Server:
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
             if self._slots.locked():  # idle and slow clients must not lock out the probes
-                stalest = next((it for it, is_busy in self._connections.items() if not is_busy), None)
+                stalest = next((candidate for candidate, is_busy in self._connections.items() if not is_busy), None)
                 if stalest is not None:
                     self._disconnect(stalest)
             try:
@@ -244,17 +244,17 @@ class Server:
     def _serve(self, connection: socket.socket, peer: Any) -> None:
         """Serve one connection. This method runs in the connection's own thread."""
 
-        def answer(request: Request) -> Response:
-            return asyncio.run_coroutine_threadsafe(self._answer(connection, request), self._loop).result()
+        def respond(request: Request) -> Response:
+            return asyncio.run_coroutine_threadsafe(self._respond(connection, request), self._loop).result()
 
         try:
             with contextlib.suppress(OSError, concurrent.futures.CancelledError):  # the client or the server has gone
-                _Handler(connection, peer, answer)
+                _HTTPHandler(connection, peer, respond)
         finally:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._release, connection)
 
-    async def _answer(self, connection: socket.socket, request: Request) -> Response:
+    async def _respond(self, connection: socket.socket, request: Request) -> Response:
         if connection not in self._connections:
             raise ConnectionAbortedError
         task = asyncio.current_task()
@@ -262,7 +262,7 @@ class Server:
         self._tasks.add(task)
         self._connections[connection] = True
         try:
-            return await self._site.answer(request)
+            return await self._site.handle(request)
         finally:
             self._tasks.discard(task)
             if self._connections.pop(connection, False):

@@ -18,19 +18,19 @@ from ..node import Node
 from ..runtime.blocking import in_thread
 from ..tasks.task import running_nodes
 from . import actions, screens
-from .guard import Allow, Guard, ReadOnly, Visitor, by_password, why_foreign
-from .messages import Request, Response, as_json, text
-from .metrics import KIND, metrics
+from .guard import Allow, Guard, ReadOnly, Visitor, csrf_error, password_check
+from .messages import Request, Response, json_response, text_response
+from .metrics import CONTENT_TYPE, render_metrics
 from .tokens import bearer_token, cluster_tokens, configured_token, matches
 
 STATIC = Path(__file__).parent / "static"
-KINDS = {
+CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-POLICY = (
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
@@ -41,7 +41,7 @@ LOGIN_FILES = ("/login.js", "/style.css", "/logo.svg")
 Source = Hub | Callable[[], Hub] | None
 
 
-class Site:
+class Dashboard:
     """The dashboard's HTTP application, independent of any server. See `zhero.web.app` for the other arguments.
 
     Args:
@@ -59,14 +59,14 @@ class Site:
         metrics_token: str | None = None,
     ) -> None:
         if password is not None:
-            allow = by_password(password)
+            allow = password_check(password)
         if allow is not None and token is not None:
             raise ConfigError("pass either allow= or token=: with allow=, the dashboard does not check a token")
         self._source = source
         self._token = configured_token(token, "token", "ZHERO_DASHBOARD_TOKEN")
         self._metrics_token = configured_token(metrics_token, "metrics_token", "ZHERO_METRICS_TOKEN")
         self._link_tokens: list[str] = []
-        self._guard = Guard(allow, self.tokens, read_only, asks=password is not None)
+        self._guard = Guard(allow, self.tokens, read_only, uses_basic_auth=password is not None)
         self.derives_token = allow is None and self._token is None
 
     def link(self, url: str) -> str:
@@ -80,50 +80,50 @@ class Site:
         """Return the valid dashboard tokens, the current permanent one first."""
         return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
-    async def answer(self, request: Request) -> Response:
+    async def handle(self, request: Request) -> Response:
         """Handle a request. Exceptions become error responses."""
         try:
-            return await self._answer(request)
+            return await self._route(request)
         except ZheroError as error:
-            return as_json({"error": str(error)}, _status_of(error))
+            return json_response({"error": str(error)}, _status_of(error))
         except Exception:
             LOG.exception("! dashboard request failed method=%s path=%r", request.method, request.path)
-            return as_json({"error": "internal error in the dashboard; see the server's log"}, 500)
+            return json_response({"error": "internal error in the dashboard; see the server's log"}, 500)
 
-    async def _answer(self, request: Request) -> Response:
-        reads = request.method in ("GET", "HEAD")
-        if reads and request.path == "/live":
+    async def _route(self, request: Request) -> Response:
+        is_read = request.method in ("GET", "HEAD")
+        if is_read and request.path == "/live":
             return self._live()
-        if reads and request.path == "/ready":
+        if is_read and request.path == "/ready":
             return await self._ready()
-        if reads and request.path == "/metrics":
+        if is_read and request.path == "/metrics":
             return await self._metrics(request)
-        if reads and request.path in LOGIN_FILES:
+        if is_read and request.path in LOGIN_FILES:
             return _file(request.path)
         if self._guard.uses_token and request.method == "POST" and request.path == "/login":
             return self._guard.log_in(request)
-        visitor = await self._guard.let_in(request)
+        visitor = await self._guard.authorize(request)
         if isinstance(visitor, Response):
-            shows_login = self._guard.uses_token and reads and request.path == "/"
+            shows_login = self._guard.uses_token and is_read and request.path == "/"
             return replace(_file("/login.html"), status=403) if shows_login else visitor
         if request.path.startswith("/api/"):
             return await self._api(request, visitor, request.path.removeprefix("/api/"))
-        if not reads:
-            return text(405, "method not allowed: use GET", Allow="GET, HEAD")
+        if not is_read:
+            return text_response(405, "method not allowed: use GET", Allow="GET, HEAD")
         return _file(request.path)
 
     async def _api(self, request: Request, visitor: Visitor, name: str) -> Response:
         if request.method in ("GET", "HEAD") and name in screens.SCREENS:
-            told = await screens.SCREENS[name](self._hub(), request.query)
-            return as_json({**told, "visitor": {"name": visitor.name, "may_act": visitor.may_act}})
+            data = await screens.SCREENS[name](self._hub(), request.query)
+            return json_response({**data, "visitor": {"name": visitor.name, "may_act": visitor.may_act}})
         if request.method == "POST" and name in actions.ACTIONS:
-            foreign = why_foreign(request)
-            if foreign:
-                return as_json({"error": f"refused: {foreign}"}, 403)
+            csrf_reason = csrf_error(request)
+            if csrf_reason:
+                return json_response({"error": f"refused: {csrf_reason}"}, 403)
             if not visitor.may_act:
-                return as_json({"error": "your access is read-only"}, 403)
-            return as_json(await actions.act(self._hub(), name, request.body, visitor.name))
-        return as_json({"error": "unknown API endpoint"}, 404)
+                return json_response({"error": "your access is read-only"}, 403)
+            return json_response(await actions.run_action(self._hub(), name, request.body, visitor.name))
+        return json_response({"error": "unknown API endpoint"}, 404)
 
     # --- probes ---------------------------------------------------------------------------------------------------
 
@@ -135,9 +135,11 @@ class Site:
         try:
             hub = self._hub()
         except ZheroError:  # The node has not started yet, or was stopped on purpose.
-            return text(200, "alive")
+            return text_response(200, "alive")
         failure = hub.failure if isinstance(hub, Node) else None
-        return text(200, "alive") if failure is None else text(503, f"the node has stopped: {failure}")
+        return (
+            text_response(200, "alive") if failure is None else text_response(503, f"the node has stopped: {failure}")
+        )
 
     async def _ready(self) -> Response:
         """Reply to the readiness probe: succeed if the node has joined the cluster and accepts jobs."""
@@ -145,18 +147,18 @@ class Site:
             hub = self._hub()
             if isinstance(hub, Node):
                 if hub.state != "running":
-                    return text(503, f"the node is {hub.state}")
+                    return text_response(503, f"the node is {hub.state}")
                 members = await in_thread("zhero-ready", hub.members)
-                if not any(it.is_me and it.joined and not it.fenced for it in members):
-                    return text(503, "the node has not joined the cluster yet, or sees no majority")
+                if not any(member.is_me and member.joined and not member.fenced for member in members):
+                    return text_response(503, "the node has not joined the cluster yet, or sees no majority")
         except ZheroError as error:
-            return text(503, str(error))
-        return text(200, "ready")
+            return text_response(503, str(error))
+        return text_response(200, "ready")
 
     async def _metrics(self, request: Request) -> Response:
         if self._metrics_token is not None and not matches(bearer_token(request), [self._metrics_token]):
-            return text(403, "Send the metrics token in the header `Authorization: Bearer TOKEN`.")
-        return Response(200, (await metrics(self._hub())).encode(errors="backslashreplace"), KIND)
+            return text_response(403, "Send the metrics token in the header `Authorization: Bearer TOKEN`.")
+        return Response(200, (await render_metrics(self._hub())).encode(errors="backslashreplace"), CONTENT_TYPE)
 
     def _hub(self) -> Hub:
         """Return the node or client to query.
@@ -168,10 +170,10 @@ class Site:
             return self._source
         if self._source is not None:
             return self._source()
-        nodes = [it for it in running_nodes if isinstance(it, Hub)]
+        nodes = [node for node in running_nodes if isinstance(node, Hub)]
         if len(nodes) != 1:
-            why = f"{len(nodes)} nodes run" if nodes else "no node runs"
-            raise NotBound(f"{why} in this process: pass the dashboard the node or client that it should query")
+            problem = f"{len(nodes)} nodes run" if nodes else "no node runs"
+            raise NotBound(f"{problem} in this process: pass the dashboard the node or client that it should query")
         return nodes[0]
 
 
@@ -186,15 +188,18 @@ def _status_of(error: ZheroError) -> int:
 @cache
 def _files() -> dict[str, Response]:
     """Load all static files once. No other file is ever read, so a request path cannot escape the folder."""
-    found = {
+    files = {
         f"/{file.relative_to(STATIC).as_posix()}": Response(
-            200, file.read_bytes(), KINDS[file.suffix], {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache"}
+            200,
+            file.read_bytes(),
+            CONTENT_TYPES[file.suffix],
+            {"Content-Security-Policy": CONTENT_SECURITY_POLICY, "Cache-Control": "no-cache"},
         )
         for file in STATIC.rglob("*")
-        if file.suffix in KINDS
+        if file.suffix in CONTENT_TYPES
     }
-    return {**found, "/": found["/index.html"]} if "/index.html" in found else found
+    return {**files, "/": files["/index.html"]} if "/index.html" in files else files
 
 
 def _file(path: str) -> Response:
-    return _files().get(path) or text(404, "page not found")
+    return _files().get(path) or text_response(404, "page not found")

@@ -45,7 +45,10 @@ def cluster_tokens(hub: Hub) -> list[str]:
     # A cluster with per-node keys, or an insecure one, has no shared secret: use this user's key on this host.
     secret = cluster.secret or cluster.local_discovery().own_secret()
     label = f"zhero dashboard token of {cluster.name}".encode()
-    return [hmac.digest(keys_of(it, cluster.name).server_secret, label, "sha256")[:24].hex() for it in secret.texts]
+    return [
+        hmac.digest(keys_of(secret_text, cluster.name).server_secret, label, "sha256")[:24].hex()
+        for secret_text in secret.texts
+    ]
 
 
 def bearer_token(request: Request) -> str:

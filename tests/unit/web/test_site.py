@@ -20,10 +20,10 @@ from zhero.core.schema.values import Disposition, Failure, JobId, Outcome, Statu
 from zhero.errors import BindFailed, ConfigError, JobNotFound
 from zhero.hub import Hub
 from zhero.web import app, guard, local, wsgi
-from zhero.web.cutting import ITEMS_MAX, cut
+from zhero.web.cutting import ITEMS_MAX_COUNT, truncate
 from zhero.web.gateways import asgi
-from zhero.web.server import CONNECTIONS_MAX, HEAD_MAX_BYTES, Server
-from zhero.web.site import Site
+from zhero.web.server import CONNECTIONS_MAX_COUNT, HEAD_MAX_BYTES, DashboardServer
+from zhero.web.site import Dashboard
 
 from ...conversations.harness import Node
 
@@ -219,8 +219,8 @@ def test_allow_and_read_only_functions_control_access(hub: Engine, caplog: pytes
 
 
 def test_basic_auth_accepts_only_the_right_password(hub: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "WRONG_S", 0.0)
-    site = asgi(Site(hub, password="correct horse"))
+    monkeypatch.setattr(guard, "WRONG_PASSWORD_DELAY_S", 0.0)
+    site = asgi(Dashboard(hub, password="correct horse"))
 
     def status(given: str) -> int:
         headers = {"host": "jobs.example", **({"authorization": given} if given else {})}
@@ -341,9 +341,9 @@ def test_job_data_is_redacted_and_truncated(hub: Engine) -> None:
 
 
 def test_long_strings_lists_and_dicts_are_truncated() -> None:
-    assert cut({"a": ["x" * 9, 1, None]}, 4) == {"a": ["xxxx… (9 characters)", 1, None]}
-    assert cut([0] * (ITEMS_MAX + 3), 4)[ITEMS_MAX:] == ["… (3 more)"]
-    assert cut({str(n): n for n in range(ITEMS_MAX + 3)}, 4)["…"] == "(3 more)"
+    assert truncate({"a": ["x" * 9, 1, None]}, 4) == {"a": ["xxxx… (9 characters)", 1, None]}
+    assert truncate([0] * (ITEMS_MAX_COUNT + 3), 4)[ITEMS_MAX_COUNT:] == ["… (3 more)"]
+    assert truncate({str(n): n for n in range(ITEMS_MAX_COUNT + 3)}, 4)["…"] == "(3 more)"
 
 
 def test_each_screen_endpoint_returns_its_data(hub: Engine) -> None:
@@ -505,7 +505,7 @@ async def _end(writer: asyncio.StreamWriter) -> None:
 )
 def test_builtin_server_rejects_malformed_requests(hub: Engine, request_: bytes, status: bytes) -> None:
     async def main() -> bytes:
-        async with Server(Site(hub), "127.0.0.1", 0) as server:
+        async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
             return await _say(server.url, request_)
 
     said = asyncio.run(main())
@@ -517,13 +517,13 @@ def test_builtin_server_reuses_limits_and_closes_connections(hub: Engine) -> Non
     live = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
     async def main() -> None:
-        async with Server(Site(hub), "127.0.0.1", 0) as server:
+        async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
             last = live.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
             assert (await _say(server.url, live, live, last)).count(b"alive") == 3
             port = int(server.url.rpartition(":")[2].strip("/"))
             with pytest.raises(BindFailed, match=str(port)):
-                await Server(Site(hub), "127.0.0.1", port).__aenter__()
-            idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
+                await DashboardServer(Dashboard(hub), "127.0.0.1", port).__aenter__()
+            idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX_COUNT)]
             assert b"alive" in await _say(server.url, last)
             assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # Evicted to admit the new connection.
         async with asyncio.timeout(10):
