@@ -17,82 +17,82 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from .measure import short
+from .measure import format_number
 
 SCRIPTS = (
     *("throughput", "baseline", "local", "latency", "scale", "memory", "startup", "members", "journal", "delayed"),
     *("doors", "guest", "curve", "web", "pages", "peers"),
 )
-NOT_HERE = 3
+EXIT_UNAVAILABLE = 3
 """Exit code of a script that cannot run on this machine."""
 SCRIPT_MAX_S = 600.0
 
 
-def there(script: str) -> bool:
+def script_exists(script: str) -> bool:
     return importlib.util.find_spec(f"bench.{script}") is not None
 
 
-def ran(script: str) -> tuple[int, dict[str, Any], str]:
+def run_script(script: str) -> tuple[int, dict[str, Any], str]:
     """Run a script with `--quick` and return its exit code, its JSON report and its last line on stderr."""
     command = [sys.executable, "-m", f"bench.{script}", "--quick", "--json"]
     try:
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=SCRIPT_MAX_S, check=False)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=SCRIPT_MAX_S, check=False)
     except subprocess.TimeoutExpired:
         return 1, {}, f"timed out after {SCRIPT_MAX_S:g} s"
-    lines = ended.stderr.strip().splitlines()
-    return ended.returncode, json.loads(ended.stdout or "{}"), lines[-1] if lines else ""
+    lines = process.stderr.strip().splitlines()
+    return process.returncode, json.loads(process.stdout or "{}"), lines[-1] if lines else ""
 
 
-def rows_of(script: str, found: dict[str, Any]) -> list[list[str]]:
+def rows_of(script: str, report: dict[str, Any]) -> list[list[str]]:
     """Return the rows of the summary table for one script's report."""
     return [
         [
             script,
-            it["name"],
-            it["against"],
-            it["unit"],
-            short(it["subject"]["median"]),
-            short(it["baseline"]["median"]),
-            short(it["ratio"]["median"]),
+            measure["name"],
+            measure["against"],
+            measure["unit"],
+            format_number(measure["subject"]["median"]),
+            format_number(measure["baseline"]["median"]),
+            format_number(measure["ratio"]["median"]),
         ]
-        for it in found.get("measures", [])
+        for measure in report.get("measures", [])
     ]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the selected scripts. Return 0 if none failed, and 1 otherwise."""
-    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("scripts", nargs="*", metavar="script", help=f"any of {', '.join(SCRIPTS)}; default: all")
-    made.add_argument("--json", action="store_true", help="print JSON, including every round")
-    args = made.parse_args(argv)
+    arg_parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arg_parser.add_argument("scripts", nargs="*", metavar="script", help=f"any of {', '.join(SCRIPTS)}; default: all")
+    arg_parser.add_argument("--json", action="store_true", help="print JSON, including every round")
+    args = arg_parser.parse_args(argv)
     if unknown := [script for script in args.scripts if script not in SCRIPTS]:
-        made.error(f"no such script: {', '.join(unknown)}")
+        arg_parser.error(f"no such script: {', '.join(unknown)}")
     rows = [["script", "measure", "baseline", "unit", "median", "baseline median", "ratio"]]
-    told: dict[str, Any] = {}
+    reports: dict[str, Any] = {}
     notes: list[str] = []
     failed: list[str] = []
-    began = time.monotonic()
-    for script in args.scripts or filter(there, SCRIPTS):
+    started_at = time.monotonic()
+    for script in args.scripts or filter(script_exists, SCRIPTS):
         print(f"{script} ...", file=sys.stderr, flush=True)
-        code, found, said = ran(script)
-        told[script] = found
-        rows += rows_of(script, found)
-        if code == NOT_HERE:
-            notes.append(f"{script}: {said}")
+        code, report, last_error = run_script(script)
+        reports[script] = report
+        rows += rows_of(script, report)
+        if code == EXIT_UNAVAILABLE:
+            notes.append(f"{script}: {last_error}")
         elif code:
             failed.append(script)
-            notes.append(f"{script} failed: {said}")
+            notes.append(f"{script} failed: {last_error}")
     if args.json:
-        print(json.dumps(told, indent=2))
+        print(json.dumps(reports, indent=2))
     else:
-        widths = [max(len(row[place]) for row in rows) for place in range(len(rows[0]))]
+        widths = [max(len(row[index]) for row in rows) for index in range(len(rows[0]))]
         for row in rows:
             cells = (
-                word.ljust(width) if place < 4 else word.rjust(width)
-                for place, (word, width) in enumerate(zip(row, widths, strict=True))
+                cell.ljust(width) if index < 4 else cell.rjust(width)
+                for index, (cell, width) in enumerate(zip(row, widths, strict=True))
             )
             print("  ".join(cells).rstrip())
-        print(f"\n{time.monotonic() - began:.0f} s; lower is better; ratios are to a baseline from the same run")
+        print(f"\n{time.monotonic() - started_at:.0f} s; lower is better; ratios are to a baseline from the same run")
     for note in notes:
         print(note, file=sys.stderr)
     return 1 if failed else 0

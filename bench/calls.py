@@ -29,10 +29,10 @@ from typing import Any, NamedTuple
 import zhero
 
 from .measure import machine, machine_line
-from .peers.tables import aligned
+from .peers.tables import format_table
 
 JOBS_COUNT = 60
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 PAUSE_S = 0.07
 """Pause between jobs, long enough for all acks of the previous job to arrive."""
 OTHERS = "others"
@@ -59,7 +59,7 @@ STAGES = {
 """The stage of each entry function. Nested calls belong to that stage until another listed function is entered."""
 
 
-class Way(NamedTuple):
+class CallPath(NamedTuple):
     """A setup in which calls are counted.
 
     Attributes:
@@ -74,12 +74,12 @@ class Way(NamedTuple):
     to_start: bool
 
 
-WAYS = {
-    "round trip": Way(1, journal=False, to_start=False),
-    "start, journal": Way(1, journal=True, to_start=True),
-    "start, two nodes": Way(2, journal=False, to_start=True),
+CALL_PATHS = {
+    "round trip": CallPath(1, journal=False, to_start=False),
+    "start, journal": CallPath(1, journal=True, to_start=True),
+    "start, two nodes": CallPath(2, journal=False, to_start=True),
 }
-_OF_ALARM = ("Alarm._move", "Alarm._on_timer")
+_ALARM_FUNCTIONS = ("Alarm._move", "Alarm._on_timer")
 Calls = dict[str, Counter[str]]
 """Call counts by stage and function name."""
 
@@ -90,79 +90,85 @@ async def nothing(to: str, stops: bool) -> None:
         sys.setprofile(None)
 
 
-def _is_ours(frame: FrameType | None) -> bool:
+def _is_zhero_frame(frame: FrameType | None) -> bool:
     return frame is not None and frame.f_globals.get("__name__", "").startswith("zhero.")
 
 
-def _stage_of(frame: FrameType | None, is_ours: bool) -> str:
+def _stage_of(frame: FrameType | None, in_zhero: bool) -> str:
     """Return the stage of a call made in `frame`, or an empty string if the call is not counted."""
     stage = ""
     while frame is not None:
-        if frame.f_code.co_qualname in _OF_ALARM:
+        if frame.f_code.co_qualname in _ALARM_FUNCTIONS:
             return ""
         stage, frame = stage or STAGES.get(frame.f_code.co_qualname, ""), frame.f_back
-    return stage if stage and is_ours else OTHERS
+    return stage if stage and in_zhero else OTHERS
 
 
-async def one_job(node: zhero.Node, way: Way) -> Calls:
+async def count_job_calls(node: zhero.Node, path: CallPath) -> Calls:
     """Enqueue one job and return the calls that it causes."""
     calls: Calls = defaultdict(Counter)
 
-    def note(frame: FrameType, event: str, called: Any) -> None:
+    def record_call(frame: FrameType, event: str, called: Any) -> None:
         if event == "call":
-            calls[_stage_of(frame, _is_ours(frame) or _is_ours(frame.f_back))][frame.f_code.co_qualname] += 1
+            calls[_stage_of(frame, _is_zhero_frame(frame) or _is_zhero_frame(frame.f_back))][
+                frame.f_code.co_qualname
+            ] += 1
         elif event == "c_call":
-            calls[_stage_of(frame, _is_ours(frame))][called.__name__] += 1
+            calls[_stage_of(frame, _is_zhero_frame(frame))][called.__name__] += 1
 
-    task = nothing.on(node) if way.nodes > 1 else nothing
-    if way.to_start:
+    task = nothing.on(node) if path.nodes > 1 else nothing
+    if path.to_start:
         await asyncio.sleep(PAUSE_S)
-    sys.setprofile(note)
+    sys.setprofile(record_call)
     try:
-        job = await task.enqueue(to="ann@example.com", stops=way.to_start)
+        job = await task.enqueue(to="ann@example.com", stops=path.to_start)
         await job.result()
     finally:
         sys.setprofile(None)
     return calls
 
 
-async def usual(way: Way) -> Calls:
+async def typical_calls(path: CallPath) -> Calls:
     """Return, for each stage, the calls of a job that no timer or heartbeat disturbed in that stage."""
-    async with asyncio.timeout(PATIENCE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(TIMEOUT_S), AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
         nodes: list[zhero.Node] = []
-        for workers in (0, 8)[-way.nodes :]:
-            data_dir = f"{folder}/{workers}" if way.journal else "none"
+        for workers in (0, 8)[-path.nodes :]:
+            data_dir = f"{folder}/{workers}" if path.journal else "none"
             node = zhero.Node([nothing], workers=workers, cluster="bench", runtime_dir=folder, data_dir=data_dir)
             nodes.append(await stack.enter_async_context(node))
-        jobs = [await one_job(nodes[0], way) for _ in range(JOBS_COUNT)]
+        jobs = [await count_job_calls(nodes[0], path) for _ in range(JOBS_COUNT)]
     # Prefer jobs during which the alarm did not fire, because its loop iteration may have done part of the work.
-    quiet = [it for it in jobs if not it[""]["Alarm._on_timer"]]
+    quiet = [counts for counts in jobs if not counts[""]["Alarm._on_timer"]]
     jobs = quiet if len(quiet) >= JOBS_COUNT // 2 else jobs
     return {
-        stage: sorted([it[stage] for it in jobs], key=lambda it: it.total())[len(jobs) // 4]
+        stage: sorted([counts[stage] for counts in jobs], key=lambda counts: counts.total())[len(jobs) // 4]
         for stage in STAGES.values()
     }
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Count the calls, print the result and return the exit code."""
-    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--json", action="store_true", help="print call counts as JSON, by path, stage and function")
-    made.add_argument("--functions", action="store_true", help="also print the functions of each stage")
-    args = made.parse_args(argv)
-    found = {name: asyncio.run(usual(way)) for name, way in WAYS.items()}
+    arg_parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arg_parser.add_argument(
+        "--json", action="store_true", help="print call counts as JSON, by path, stage and function"
+    )
+    arg_parser.add_argument("--functions", action="store_true", help="also print the functions of each stage")
+    args = arg_parser.parse_args(argv)
+    found = {name: asyncio.run(typical_calls(path)) for name, path in CALL_PATHS.items()}
     if args.json:
         print(json.dumps(found, indent=2))
         return 0
     stages = dict.fromkeys(STAGES.values())
-    rows = [[stage, *[str(it[stage].total() or "") for it in found.values()]] for stage in stages]
-    whole = ["all", *[str(sum(calls.total() for calls in it.values())) for it in found.values()]]
-    print(machine_line(machine()), aligned([["calls", *found], *rows, whole], 1), sep="\n")
-    for name, its in found.items() if args.functions else ():
-        for stage, calls in its.items():
+    rows = [[stage, *[str(counts[stage].total() or "") for counts in found.values()]] for stage in stages]
+    totals = ["all", *[str(sum(calls.total() for calls in counts.values())) for counts in found.values()]]
+    print(machine_line(machine()), format_table([["calls", *found], *rows, totals], 1), sep="\n")
+    for name, by_stage in found.items() if args.functions else ():
+        for stage, calls in by_stage.items():
             if calls:
-                print(f"\n{name}; {stage}:", ", ".join(f"{count} {what}" for what, count in calls.most_common()))
+                print(
+                    f"\n{name}; {stage}:", ", ".join(f"{count} {function}" for function, count in calls.most_common())
+                )
     return 0
 
 

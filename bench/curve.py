@@ -32,49 +32,49 @@ from zhero.cluster.secrets import generate
 
 from . import jobs
 from .jobs import TO
-from .measure import Plan, Report, Wrong, chosen, column, parser, percentile, rounds, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
 from .processes import CHILD_MAX_S, Child, start, within
 
 PLAN = Plan(jobs=20_000, repeats=7, seconds=30)
 QUICK = Plan(jobs=2_000, repeats=3, seconds=1)
 BATCH = 500
 WORKERS = 8
-TRIPS_SHARE = 20
+ROUND_TRIPS_DIVISOR = 20
 """The number of round trips per round is `--jobs` divided by this value."""
 KINDS = ("curve", "plain", "keys")
 
 
-def settings_of(kind: str, folder: Path, who: str) -> dict[str, Any]:
+def settings_of(kind: str, folder: Path, role: str) -> dict[str, Any]:
     """Return the security settings for one node of a pair."""
     if kind == "plain":
         return {"insecure": True}
     if kind == "curve":
         return {"secret_file": folder / "secret"}
-    return {"key_file": folder / f"{who}.key", "allow": [str(folder / "allow")]}
+    return {"key_file": folder / f"{role}.key", "allow": [str(folder / "allow")]}
 
 
-def made_node(kind: str, folder: Path, who: str) -> zhero.Node:
+def make_node(kind: str, folder: Path, role: str) -> zhero.Node:
     """Create one node of a pair. Each pair is a separate cluster."""
     return zhero.Node(
         [jobs.on_loop],
-        name=who,
+        name=role,
         cluster=f"bench-{kind}",
         runtime_dir=folder / "run",
-        workers=WORKERS if who == "worker" else 0,
-        drain_timeout=jobs.PATIENCE_S,
-        **settings_of(kind, folder, who),
+        workers=WORKERS if role == "worker" else 0,
+        drain_timeout=jobs.TIMEOUT_S,
+        **settings_of(kind, folder, role),
     )
 
 
-async def be_worker(kind: str, folder: Path) -> None:
+async def run_worker(kind: str, folder: Path) -> None:
     """Run jobs, and reply to each line on stdin with the number of jobs run so far."""
     logging.getLogger("zhero").setLevel(logging.ERROR)
-    loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
-    loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
-    async with made_node(kind, folder, "worker"):
-        Child.tell({})
-        while await asked.get():
-            Child.tell({"run": len(jobs.marks)})
+    loop, commands = asyncio.get_running_loop(), asyncio.Queue[str]()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().strip()))
+    async with make_node(kind, folder, "worker"):
+        Child.send_reply({})
+        while await commands.get():
+            Child.send_reply({"run": len(jobs.marks)})
 
 
 class Pair:
@@ -85,27 +85,27 @@ class Pair:
         self._worker = worker
         self.enqueued = 0
 
-    async def through(self, count: int) -> list[float]:
+    async def time_batches(self, count: int) -> list[float]:
         """Run `count` jobs in batches and return the microseconds per job."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         for first in range(0, count, BATCH):
             batch = [{"to": TO, "number": number} for number in range(first, min(first + BATCH, count))]
             self.enqueued += len(batch)
-            made = await self._node.enqueue_many(jobs.on_loop, batch)
-            for job in made:
+            enqueued_jobs = await self._node.enqueue_many(jobs.on_loop, batch)
+            for job in enqueued_jobs:
                 await within(job.result(), "timed out waiting for a batch of jobs")
-        return [1e6 * (time.perf_counter() - began) / count]
+        return [1e6 * (time.perf_counter() - started_at) / count]
 
-    async def trips(self, count: int) -> list[float]:
+    async def time_round_trips(self, count: int) -> list[float]:
         """Return the p50 and p99 of `count` round trips, in microseconds."""
-        taken: list[float] = []
+        durations: list[float] = []
         for number in range(count):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             self.enqueued += 1
             job = await self._node.enqueue(jobs.on_loop, {"to": TO, "number": number})
             await within(job.result(), "timed out waiting for a job")
-            taken.append(1e6 * (time.perf_counter() - began))
-        return [percentile(taken, 0.5), percentile(taken, 0.99)]
+            durations.append(1e6 * (time.perf_counter() - started_at))
+        return [percentile(durations, 0.5), percentile(durations, 0.99)]
 
     async def count(self, name: str, report: Report) -> None:
         """Record in the report how many jobs were enqueued and how many ran."""
@@ -119,21 +119,21 @@ async def pairs() -> AsyncGenerator[dict[str, Pair]]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-")))
         (folder / "secret").write_text(generate())
         (folder / "secret").chmod(0o600)
-        publics = [make_key_file(folder / f"{who}.key") for who in ("worker", "producer")]
-        (folder / "allow").write_text("\n".join(publics))
+        public_keys = [make_key_file(folder / f"{role}.key") for role in ("worker", "producer")]
+        (folder / "allow").write_text("\n".join(public_keys))
         (folder / "allow").chmod(0o600)
         (folder / "run").mkdir(mode=0o700)
         found: dict[str, Pair] = {}
         for kind in KINDS:
             worker = await start("bench.curve", "--child", kind, "--folder", str(folder))
             stack.push_async_callback(worker.end)
-            await within(worker.hear(), "a worker did not start")
-            node = made_node(kind, folder, "producer")
+            await within(worker.receive(), "a worker did not start")
+            node = make_node(kind, folder, "producer")
             await stack.enter_async_context(node)
             until = time.monotonic() + CHILD_MAX_S
-            while sum(it.standing == "alive" for it in node.members()) < 2:
+            while sum(member.standing == "alive" for member in node.members()) < 2:
                 if time.monotonic() > until:
-                    raise Wrong("the two nodes did not form a cluster")
+                    raise BenchmarkError("the two nodes did not form a cluster")
                 await asyncio.sleep(0.05)
             found[kind] = Pair(node, worker)
         await asyncio.sleep(1)  # Let the replicas sync and the heartbeats announce free slots.
@@ -148,10 +148,14 @@ async def measure_all(plan: Plan, report: Report) -> None:
         trips = [column(f"round trip, {what}", "plain", "us/job") for what in ("p50", "p99")]
         named = [column(f"with keys: round trip, {what}", "one secret", "us/job") for what in ("p50", "p99")]
         report.measures += [through, *trips, *named]
-        count, few = plan.jobs, max(1, plan.jobs // TRIPS_SHARE)
-        await rounds(plan, [through], partial(curve.through, count), partial(plain.through, count))
-        await rounds(plan, trips, partial(curve.trips, few), partial(plain.trips, few))
-        await rounds(plan, named, partial(keys.trips, few), partial(curve.trips, few))
+        count, trip_count = plan.jobs, max(1, plan.jobs // ROUND_TRIPS_DIVISOR)
+        await run_rounds(plan, [through], partial(curve.time_batches, count), partial(plain.time_batches, count))
+        await run_rounds(
+            plan, trips, partial(curve.time_round_trips, trip_count), partial(plain.time_round_trips, trip_count)
+        )
+        await run_rounds(
+            plan, named, partial(keys.time_round_trips, trip_count), partial(curve.time_round_trips, trip_count)
+        )
         for kind, pair in found.items():
             await pair.count(kind, report)
 
@@ -159,15 +163,15 @@ async def measure_all(plan: Plan, report: Report) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--child", metavar="KIND", choices=KINDS, help="internal: run as the worker of a pair")
-    made.add_argument("--folder", type=Path, help="internal: the directory that holds the keys")
-    args = made.parse_args(argv)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--child", metavar="KIND", choices=KINDS, help="internal: run as the worker of a pair")
+    arg_parser.add_argument("--folder", type=Path, help="internal: the directory that holds the keys")
+    args = arg_parser.parse_args(argv)
     if args.child is not None:
-        asyncio.run(be_worker(args.child, args.folder))
+        asyncio.run(run_worker(args.child, args.folder))
         return 0
     logging.getLogger("zhero").setLevel(logging.ERROR)
-    plan = chosen(args)
+    plan = plan_from_args(args)
     options = {**asdict(plan), "batch": BATCH, "workers": WORKERS}
     report = Report("encryption: the cost of a job, compared with plain connections", options)
     return run(measure_all(plan, report), report, args.json)

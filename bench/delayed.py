@@ -30,8 +30,8 @@ import zhero
 
 from . import jobs
 from .jobs import TO
-from .latency import Later, tell
-from .measure import Plan, Report, chosen, column, parser, run
+from .latency import DelayedJobs, start_time
+from .measure import Plan, Report, column, make_parser, plan_from_args, run
 from .memory import BATCH, resident_bytes
 from .processes import Child, start, within
 
@@ -52,54 +52,58 @@ FILL_MAX_S = 900.0
 async def fill(node: zhero.Node, count: int) -> dict[str, float]:
     """Enqueue `count` delayed jobs and return the microseconds and bytes per job."""
     gc.collect()
-    before, began = resident_bytes(), time.perf_counter()
+    before, started_at = resident_bytes(), time.perf_counter()
     later = jobs.on_loop.options(run_in=DAY_S)
     for first in range(0, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
         await node.enqueue_many(later, [{"to": TO, "number": number} for number in numbers])
-    took_s = time.perf_counter() - began
+    elapsed_s = time.perf_counter() - started_at
     gc.collect()
-    return {"us": took_s / count * 1e6, "bytes": (resident_bytes() - before) / count}
+    return {"us": elapsed_s / count * 1e6, "bytes": (resident_bytes() - before) / count}
 
 
-async def be(folder: Path, data: Path | None, count: int) -> None:
+async def run_child(folder: Path, data: Path | None, count: int) -> None:
     """Start a node, report the cost of starting it, then run the commands that arrive on stdin."""
-    loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
-    loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
-    before, began = resident_bytes(), time.perf_counter()
+    loop, commands = asyncio.get_running_loop(), asyncio.Queue[str]()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().strip()))
+    before, started_at = resident_bytes(), time.perf_counter()
     node = zhero.Node(
-        [jobs.on_loop, tell], cluster="bench-delayed", runtime_dir=folder, data_dir=data, max_jobs=2 * count + DUE_COUNT
+        [jobs.on_loop, start_time],
+        cluster="bench-delayed",
+        runtime_dir=folder,
+        data_dir=data,
+        max_jobs=2 * count + DUE_COUNT,
     )
     async with node:
-        took_ms, held = (time.perf_counter() - began) * 1e3, await node.queue_length("delayed")
+        elapsed_ms, held = (time.perf_counter() - started_at) * 1e3, await node.queue_length("delayed")
         gc.collect()
-        Child.tell({"ms": took_ms, "held": held, "bytes": (resident_bytes() - before) / count})
-        while what := await asked.get():
-            if what == "fill":
-                Child.tell(await fill(node, count))
+        Child.send_reply({"ms": elapsed_ms, "held": held, "bytes": (resident_bytes() - before) / count})
+        while command := await commands.get():
+            if command == "fill":
+                Child.send_reply(await fill(node, count))
             else:
                 report = Report("", {})
-                late = await Later(node, DUE_COUNT, AHEAD_S, report).jobs(instant=False)
-                Child.tell({"late": list(late), "counts": report.counts})
+                late = await DelayedJobs(node, DUE_COUNT, AHEAD_S, report).jobs(instant=False)
+                Child.send_reply({"late": list(late), "counts": report.counts})
         await node.aclose(drain_timeout=0)
 
 
 # --- parent process ---------------------------------------------------------------------------------------------------
 
 
-async def started(folder: Path, data: Path | None, count: int) -> tuple[Child, dict[str, Any]]:
+async def start_child(folder: Path, data: Path | None, count: int) -> tuple[Child, dict[str, Any]]:
     """Start a child process and return it with its startup report."""
-    where = [] if data is None else ["--data", str(data)]
-    child = await start("bench.delayed", "--child", str(folder), "--jobs", str(count), *where)
-    return child, await within(child.hear(), "a node did not start", FILL_MAX_S)
+    data_options = [] if data is None else ["--data", str(data)]
+    child = await start("bench.delayed", "--child", str(folder), "--jobs", str(count), *data_options)
+    return child, await within(child.receive(), "a node did not start", FILL_MAX_S)
 
 
 async def late(child: Child, report: Report) -> list[float]:
     """Return the p50 and p99 lateness of due jobs in the child, in milliseconds."""
-    told = await child.ask("late")
-    for name, (expected, counted) in told["counts"].items():
+    reply = await child.ask("late")
+    for name, (expected, counted) in reply["counts"].items():
         report.count(name, expected, counted)
-    return list(told["late"])
+    return list(reply["late"])
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
@@ -115,49 +119,51 @@ async def measure_all(plan: Plan, report: Report) -> None:
     for number in range(plan.repeats):
         if number and time.monotonic() > until:
             break
-        with tempfile.TemporaryDirectory(prefix="zhero-bench-") as place:
-            folder, data = Path(place), Path(place, DATA)
-            plain, _ = await started(folder, None, plan.jobs)
+        with tempfile.TemporaryDirectory(prefix="zhero-bench-") as index:
+            folder, data = Path(index), Path(index, DATA)
+            plain, _ = await start_child(folder, None, plan.jobs)
             try:
                 without = await plain.ask("fill", FILL_MAX_S)
             finally:
                 await plain.kill()
-            first, _ = await started(folder, data, plan.jobs)
+            first, _ = await start_child(folder, data, plan.jobs)
             try:
                 alone = await late(first, report)
                 filled = await first.ask("fill", FILL_MAX_S)
                 beside = await late(first, report)
             finally:
                 await first.kill()
-            began, files = time.perf_counter(), sorted(data.glob("journal.sqlite*"))
+            started_at, files = time.perf_counter(), sorted(data.glob("journal.sqlite*"))
             size = sum(len(file.read_bytes()) for file in files)
-            read_ms = (time.perf_counter() - began) * 1e3
-            second, again = await started(folder, data, plan.jobs)
+            read_ms = (time.perf_counter() - started_at) * 1e3
+            second, restarted = await start_child(folder, data, plan.jobs)
             await second.kill()
-        report.count("delayed jobs after a kill", plan.jobs, again["held"])
-        for its, mine, other in (
+        report.count("delayed jobs after a kill", plan.jobs, restarted["held"])
+        for measure, subject_cost, baseline_cost in (
             (enqueue, filled["us"], without["us"]),
             (memory, filled["bytes"], without["bytes"]),
             (disk, size / plan.jobs, filled["bytes"]),
             *zip(lates, beside, alone, strict=True),
-            (load, again["ms"], read_ms),
-            (loaded, again["bytes"], filled["bytes"]),
+            (load, restarted["ms"], read_ms),
+            (loaded, restarted["bytes"], filled["bytes"]),
         ):
-            its.subject.append(mine)
-            its.baseline.append(other)
+            measure.subject.append(subject_cost)
+            measure.baseline.append(baseline_cost)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as the process that holds the jobs")
-    made.add_argument("--data", type=Path, help="internal: the data directory of that process")
-    args = made.parse_args(argv)
-    plan = chosen(args)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument(
+        "--child", type=Path, metavar="FOLDER", help="internal: run as the process that holds the jobs"
+    )
+    arg_parser.add_argument("--data", type=Path, help="internal: the data directory of that process")
+    args = arg_parser.parse_args(argv)
+    plan = plan_from_args(args)
     logging.getLogger("zhero").setLevel(logging.ERROR)
     if args.child is not None:
-        asyncio.run(be(args.child, args.data, plan.jobs))
+        asyncio.run(run_child(args.child, args.data, plan.jobs))
         return 0
     report = Report("delayed: many delayed jobs on a node with a journal", {**asdict(plan), "due": DUE_COUNT})
     return run(measure_all(plan, report), report, args.json)

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import zhero
 
-from .jobs import TO, Marks, on_loop, within_patience
-from .measure import Plan, Report, chosen, column, parser, rounds, run
+from .jobs import TO, Marks, on_loop, with_timeout
+from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 
 PLAN = Plan(jobs=10_000, repeats=7, seconds=5)
 QUICK = Plan(jobs=2_000, repeats=3, seconds=1)
@@ -31,7 +31,7 @@ CALLERS = {"1 caller": 1, "200 callers": 200}
 BATCH = 1_000
 
 
-class Doors:
+class EnqueueMethods:
     """The ways to enqueue. Each method acts as one caller and enqueues the jobs with the given numbers."""
 
     def __init__(self, node: zhero.Node, client: zhero.Client) -> None:
@@ -46,7 +46,7 @@ class Doors:
         for number in numbers:
             await on_loop.options(priority=1).enqueue(to=TO, number=number)
 
-    async def origin(self, numbers: range) -> None:
+    async def by_description(self, numbers: range) -> None:
         for number in numbers:
             await self._node.task({"name": on_loop.name, "params": {"to": TO, "number": number}}).enqueue()
 
@@ -59,57 +59,57 @@ class Doors:
             await on_loop.enqueue_many([{"to": TO, "number": number} for number in numbers[first : first + BATCH]])
 
     async def soon(self, numbers: range) -> None:
-        await asyncio.to_thread(_each, on_loop.enqueue_soon, numbers)
+        await asyncio.to_thread(_enqueue_each, on_loop.enqueue_soon, numbers)
 
     async def client(self, numbers: range) -> None:
         for number in numbers:
             await self._remote.enqueue(to=TO, number=number)
 
     async def client_soon(self, numbers: range) -> None:
-        await asyncio.to_thread(_each, self._remote.enqueue_soon, numbers)
+        await asyncio.to_thread(_enqueue_each, self._remote.enqueue_soon, numbers)
 
 
-def _each(enqueue: Callable[..., object], numbers: range) -> None:
+def _enqueue_each(enqueue: Callable[..., object], numbers: range) -> None:
     for number in numbers:
         enqueue(to=TO, number=number)
 
 
-Door = Callable[[Doors, range], Awaitable[None]]
+EnqueueMethod = Callable[[EnqueueMethods, range], Awaitable[None]]
 
-DOORS: dict[str, Door] = {
-    "options(...).enqueue": Doors.options,
-    "node.task(...).enqueue": Doors.origin,
-    "node.enqueue": Doors.by_name,
-    "enqueue_many": Doors.many,
-    "enqueue_soon": Doors.soon,
-    "client: enqueue": Doors.client,
-    "client: enqueue_soon": Doors.client_soon,
+ENQUEUE_METHODS: dict[str, EnqueueMethod] = {
+    "options(...).enqueue": EnqueueMethods.options,
+    "node.task(...).enqueue": EnqueueMethods.by_description,
+    "node.enqueue": EnqueueMethods.by_name,
+    "enqueue_many": EnqueueMethods.many,
+    "enqueue_soon": EnqueueMethods.soon,
+    "client: enqueue": EnqueueMethods.client,
+    "client: enqueue_soon": EnqueueMethods.client_soon,
 }
 
 
 async def measure_all(plan: Plan, folder: Path, journal: bool, clock: Callable[[], float], report: Report) -> None:
     """Measure each enqueue method with each number of callers. The node keeps its files in `folder`."""
 
-    async def take(doors: Doors, name: str, door: Door, callers: int) -> list[float]:
+    async def time_method(methods: EnqueueMethods, name: str, method: EnqueueMethod, callers: int) -> list[float]:
         marks = Marks(report, name)
-        began = clock()
+        started_at = clock()
         shares = [range(first, plan.jobs, callers) for first in range(callers)]
-        await within_patience(asyncio.gather(*[door(doors, numbers) for numbers in shares]), name)
-        await marks.reach(plan.jobs)
-        took_s = clock() - began
-        marks.take(plan.jobs)
-        return [took_s / plan.jobs * 1e6]
+        await with_timeout(asyncio.gather(*[method(methods, numbers) for numbers in shares]), name)
+        await marks.wait_for(plan.jobs)
+        elapsed_s = clock() - started_at
+        marks.verify(plan.jobs)
+        return [elapsed_s / plan.jobs * 1e6]
 
     cluster, data_dir = f"enqueue-{os.getpid()}", folder / "data" if journal else "none"
-    for words, callers in CALLERS.items():
-        for name, door in DOORS.items():
+    for label, callers in CALLERS.items():
+        for name, method in ENQUEUE_METHODS.items():
             async with (
                 zhero.Node([on_loop], cluster=cluster, runtime_dir=folder / "run", data_dir=data_dir) as node,
                 zhero.Client(cluster, runtime_dir=folder / "run") as client,
             ):
-                doors, measure = Doors(node, client), column(f"{name}, {words}", "task.enqueue", "us/job")
-                baseline = partial(take, doors, "task.enqueue", Doors.plain, callers)
-                await rounds(plan, [measure], partial(take, doors, name, door, callers), baseline)
+                methods, measure = EnqueueMethods(node, client), column(f"{name}, {label}", "task.enqueue", "us/job")
+                baseline = partial(time_method, methods, "task.enqueue", EnqueueMethods.plain, callers)
+                await run_rounds(plan, [measure], partial(time_method, methods, name, method, callers), baseline)
             report.measures.append(measure)
             shutil.rmtree(folder / "data", ignore_errors=True)
 
@@ -117,11 +117,11 @@ async def measure_all(plan: Plan, folder: Path, journal: bool, clock: Callable[[
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--journal", action="store_true", help="use a journal; each enqueue waits for its write")
-    made.add_argument("--cpu", action="store_true", help="measure CPU time; use this on a busy machine")
-    args = made.parse_args(argv)
-    plan, clock = chosen(args), time.process_time if args.cpu else time.perf_counter
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--journal", action="store_true", help="use a journal; each enqueue waits for its write")
+    arg_parser.add_argument("--cpu", action="store_true", help="measure CPU time; use this on a busy machine")
+    args = arg_parser.parse_args(argv)
+    plan, clock = plan_from_args(args), time.process_time if args.cpu else time.perf_counter
     options = {"repeats": plan.repeats, "jobs": plan.jobs, "journal": args.journal, "cpu": args.cpu}
     report = Report("enqueue methods: the cost of each, compared with task.enqueue", options)
     with tempfile.TemporaryDirectory() as folder:

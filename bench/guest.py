@@ -32,10 +32,10 @@ import zhero
 
 from . import jobs
 from .jobs import TO
-from .measure import Measure, Plan, Report, chosen, column, parser, run
+from .measure import Measure, Plan, Report, column, make_parser, plan_from_args, run
 from .memory import BATCH
 from .processes import Child, start, within
-from .standstill import Standstill
+from .standstill import StallMonitor
 
 PLAN = Plan(jobs=100_000, repeats=3, seconds=600)
 QUICK = Plan(jobs=10_000, repeats=1, seconds=60)
@@ -45,7 +45,7 @@ KINDS = ("ready", "delayed", "named")
 FILL_S = 30e-6
 """Upper estimate of the time to enqueue one job."""
 STEP_MAX_S = 900.0
-AFTER_S = 0.3
+SETTLE_S = 0.3
 """Time for which monitoring continues after a step, to include the work that the step deferred."""
 ROWS = (
     "fill",
@@ -78,77 +78,77 @@ async def fill(node: zhero.Node, kind: str, count: int) -> None:
         await node.enqueue_many(task, [{"to": TO, "number": number} for number in numbers])
 
 
-async def due(node: zhero.Node, count: int) -> None:
+async def wait_until_due(node: zhero.Node, count: int) -> None:
     """Wait until `count` jobs are ready."""
     while await node.queue_length("global") < count:
         await asyncio.sleep(0.01)
 
 
-async def copied(node: zhero.Node) -> None:
+async def wait_until_replicated(node: zhero.Node) -> None:
     """Wait until another member has joined and holds replicas of all jobs."""
     while True:
-        members = [it for it in node.members() if it.standing == "alive"]
-        if len(members) > 1 and not any(it.degraded for it in members if it.is_me):
+        members = [member for member in node.members() if member.standing == "alive"]
+        if len(members) > 1 and not any(member.degraded for member in members if member.is_me):
             return
         await asyncio.sleep(0.01)
 
 
-async def taken_over(events: zhero.Events) -> None:
+async def wait_for_takeover(events: zhero.Events) -> None:
     """Wait until this node has taken over from another."""
     async for event in events:
         if isinstance(event, zhero.NodeEvent) and event.kind == "took_over":
             return
 
 
-async def be(folder: Path, args: Any) -> None:
+async def run_child(folder: Path, args: Any) -> None:
     """Run a monitored process, with a node unless `--bare` is given."""
-    loop, asked = asyncio.get_running_loop(), asyncio.Queue[list[str]]()
-    loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().split()))
-    watch = Standstill(cpu=args.cpu, where=args.where)
-    with watch.watching():
+    loop, commands = asyncio.get_running_loop(), asyncio.Queue[list[str]]()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().split()))
+    monitor = StallMonitor(cpu=args.cpu, where=args.where)
+    with monitor.watching():
         if args.bare:
-            await serve(None, asked, watch)
+            await serve(None, commands, monitor)
             return
         node = zhero.Node(
             [jobs.on_loop], workers=0, cluster="bench-guest", runtime_dir=folder, data_dir="none", max_jobs=2 * MILLION
         )
         async with node:
-            await serve(node, asked, watch)
+            await serve(node, commands, monitor)
 
 
-async def serve(node: zhero.Node | None, asked: asyncio.Queue[list[str]], watch: Standstill) -> None:
+async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], monitor: StallMonitor) -> None:
     """Run the commands on stdin until it closes, and reply to each with the longest stall so far."""
-    watch.begin()
-    Child.tell({})
+    monitor.begin()
+    Child.send_reply({})
     events: zhero.Events | None = None
-    while line := await asked.get():
-        what, *rest = line
+    while line := await commands.get():
+        command, *rest = line
         found = 0
-        match node, what:
+        match node, command:
             case None, _:
                 pass
             case _, "fill":
                 await fill(node, rest[0], int(rest[1]))
             case _, "due":
-                await due(node, int(rest[0]))
+                await wait_until_due(node, int(rest[0]))
             case _, "copied":
-                await copied(node)
+                await wait_until_replicated(node)
             case _, "list":
                 found = len(await node.all_jobs())
             case _, "listen":
                 events = node.events()
             case _, "taken":
                 assert events is not None
-                await taken_over(events)
+                await wait_for_takeover(events)
             case _, "count":
                 found = await node.queue_length("delayed") + await node.queue_length("global")
             case _, "stop":
                 await node.aclose(drain_timeout=STEP_MAX_S)
             case _:
                 pass  # Other commands only read or reset the monitor.
-        if what == "begin":
-            watch.begin()
-        Child.tell({"found": found, **watch.told()})
+        if command == "begin":
+            monitor.begin()
+        Child.send_reply({"found": found, **monitor.snapshot()})
 
 
 # --- parent process ---------------------------------------------------------------------------------------------------
@@ -165,13 +165,13 @@ class Steps:
         self._report = report
         self._children: list[Child] = []
         # For each row: the child's reply, and the stall of the bare loop in milliseconds.
-        self.stood: dict[str, tuple[dict[str, Any], float]] = {}
+        self.stalls: dict[str, tuple[dict[str, Any], float]] = {}
 
     async def start(self, *options: str) -> Child:
         """Start a child process and wait until it is ready."""
         child = await start("bench.guest", "--child", self._folder, *self._options, *options)
         self._children.append(child)
-        await within(child.hear(), "a process did not start")
+        await within(child.receive(), "a process did not start")
         return child
 
     async def end(self) -> None:
@@ -179,20 +179,22 @@ class Steps:
         for child in self._children:
             await child.end()
 
-    async def step(self, name: str, act: str, by: Child, watched: dict[str, Child], *, fresh: bool = True) -> None:
+    async def step(
+        self, name: str, command: str, actor: Child, watched: dict[str, Child], *, fresh: bool = True
+    ) -> None:
         """Send a command to one child and record the stalls of the `watched` children while it runs.
 
         If `fresh` is false, the step began earlier and the monitors are not reset.
         """
         if fresh:
             await self.begin(*watched.values())
-        found = (await by.ask(act, STEP_MAX_S))["found"]
-        if act in ("list", "count"):
+        found = (await actor.ask(command, STEP_MAX_S))["found"]
+        if command in ("list", "count"):
             self._report.count(f"jobs after {name}", self._count, found)
-        await asyncio.sleep(AFTER_S)
+        await asyncio.sleep(SETTLE_S)
         bare_ms = (await self._bare.ask("report"))["ms"]
         for role, child in watched.items():
-            self.stood[f"{name}, {role}" if role else name] = await child.ask("report", STEP_MAX_S), bare_ms
+            self.stalls[f"{name}, {role}" if role else name] = await child.ask("report", STEP_MAX_S), bare_ms
 
     async def begin(self, *watched: Child) -> None:
         """Reset the monitors of the given children and of the baseline process."""
@@ -242,13 +244,13 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
             await steps.run()
         finally:
             await steps.end()
-    for row, (told, bare_ms) in steps.stood.items():
-        rows[row].subject.append(max(told["ms"], 0.001))
+    for row, (reply, bare_ms) in steps.stalls.items():
+        rows[row].subject.append(max(reply["ms"], 0.001))
         rows[row].baseline.append(max(bare_ms, 0.001))
-        if told["where"]:
+        if reply["where"]:
             print(
-                f"{rows[row].name}: {told['ms']:.1f} ms, longest gc pass {told['collector_ms']:.1f} ms",
-                *told["where"],
+                f"{rows[row].name}: {reply['ms']:.1f} ms, longest gc pass {reply['collector_ms']:.1f} ms",
+                *reply["where"],
                 sep="\n    ",
                 file=sys.stderr,
             )
@@ -257,18 +259,20 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)")
-    made.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
-    made.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
-    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a monitored process")
-    made.add_argument("--bare", action="store_true", help="internal: run that process without a node")
-    args = made.parse_args(argv)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument(
+        "--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)"
+    )
+    arg_parser.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
+    arg_parser.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
+    arg_parser.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a monitored process")
+    arg_parser.add_argument("--bare", action="store_true", help="internal: run that process without a node")
+    args = arg_parser.parse_args(argv)
     logging.getLogger("zhero").setLevel(logging.ERROR)
     if args.child is not None:
-        asyncio.run(be(args.child, args))
+        asyncio.run(run_child(args.child, args))
         return 0
-    plan = chosen(args)
+    plan = plan_from_args(args)
     sizes = [plan.jobs] if args.jobs or args.quick else [QUICK.jobs, plan.jobs]
     sizes += [MILLION] if args.million else []
     options = [f"--{name}" for name in ("cpu", "where") if getattr(args, name)]

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import zhero
 
-from .measure import Report, Wrong
+from .measure import BenchmarkError, Report
 
 TO = "ann@example.com"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """Time that a benchmark waits for enqueued jobs before it fails."""
 
 marks: list[int] = []
@@ -45,10 +45,10 @@ def child_no_op(path: str, number: int) -> None:
 @zhero.task(executor="process")
 def burn(seconds: float) -> int:
     """Use `seconds` of CPU time. Return a positive iteration count instead of leaving a mark."""
-    until, turns = time.process_time() + seconds, 0
+    until, iterations = time.process_time() + seconds, 0
     while time.process_time() < until:
-        turns += 1
-    return turns
+        iterations += 1
+    return iterations
 
 
 on_loop = zhero.task(name="noOp")(no_op)
@@ -71,26 +71,26 @@ class Marks:
         self._file = file
         self._expected = 0
 
-    async def reach(self, count: int) -> None:
+    async def wait_for(self, count: int) -> None:
         """Wait until `count` runs have left a mark.
 
         Raises:
             BenchmarkError: Marks are still missing after `TIMEOUT_S`.
         """
-        until = time.perf_counter() + PATIENCE_S
+        until = time.perf_counter() + TIMEOUT_S
         while (found := self._found()) < count:
             if time.perf_counter() > until:
-                raise Wrong(f"{self._name}: {found} of {count} jobs have run after {PATIENCE_S:g} s")
+                raise BenchmarkError(f"{self._name}: {found} of {count} jobs have run after {TIMEOUT_S:g} s")
             await asyncio.sleep(0.0005)
 
-    def take(self, count: int) -> None:
+    def verify(self, count: int) -> None:
         """Record whether each job number in `range(count)` ran exactly once, then clear the marks."""
         found = self._read()
         once = len(set(found) & set(range(count)))
-        again = len(found) - once
+        duplicates = len(found) - once
         self._report.count(self._name, count, once)
-        if again:
-            self._report.count(f"{self._name}, duplicate or unexpected", 0, again)
+        if duplicates:
+            self._report.count(f"{self._name}, duplicate or unexpected", 0, duplicates)
         marks.clear()
         if self._file is not None:
             self._file.write_bytes(b"")
@@ -102,14 +102,14 @@ class Marks:
         return marks if self._file is None else [int(line) for line in self._file.read_text().split()]
 
 
-async def within_patience(waited_for: Awaitable[object], name: str) -> None:
+async def with_timeout(awaitable: Awaitable[object], name: str) -> None:
     """Await `awaitable` with a time limit.
 
     Raises:
         BenchmarkError: It did not finish within `TIMEOUT_S`.
     """
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            await waited_for
+        async with asyncio.timeout(TIMEOUT_S):
+            await awaitable
     except TimeoutError:
-        raise Wrong(f"{name}: still waiting after {PATIENCE_S:g} s") from None
+        raise BenchmarkError(f"{name}: still waiting after {TIMEOUT_S:g} s") from None

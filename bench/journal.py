@@ -26,13 +26,13 @@ import zhero
 
 from . import jobs
 from .jobs import TO, Marks
-from .local import WORKERS, Gate, enqueued
-from .measure import Plan, Report, chosen, column, parser, percentile, rounds, run
+from .local import WORKERS, Gate, enqueue_in_batches
+from .measure import Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
 
 PLAN = Plan(jobs=20_000, repeats=9, seconds=20)
 QUICK = Plan(jobs=3_000, repeats=5, seconds=3)
 LEVELS = ("process", "power")
-ACCEPTS_SHARE = 20
+ACCEPTS_DIVISOR = 20
 """The number of single enqueues per round is `--jobs` divided by this value."""
 
 
@@ -56,37 +56,37 @@ class Level:
         """Return the microseconds per job to enqueue `count` jobs while none can run."""
         await self.gate.close(self.node)
         try:
-            began = time.perf_counter()
-            last = await enqueued(self.node, jobs.on_loop, _params(count))
-            taken = time.perf_counter() - began
+            started_at = time.perf_counter()
+            last = await enqueue_in_batches(self.node, jobs.on_loop, _params(count))
+            elapsed = time.perf_counter() - started_at
         finally:
             self.gate.open()
-        await self._all_run(count, last)
-        return [taken / count * 1e6]
+        await self._wait_until_run(count, last)
+        return [elapsed / count * 1e6]
 
     async def enqueue_and_run(self, count: int) -> list[float]:
         """Return the microseconds per job to enqueue and run `count` jobs."""
-        began = time.perf_counter()
-        await self._all_run(count, await enqueued(self.node, jobs.on_loop, _params(count)))
-        return [(time.perf_counter() - began) / count * 1e6]
+        started_at = time.perf_counter()
+        await self._wait_until_run(count, await enqueue_in_batches(self.node, jobs.on_loop, _params(count)))
+        return [(time.perf_counter() - started_at) / count * 1e6]
 
-    async def accepts(self, count: int) -> list[float]:
+    async def time_accepts(self, count: int) -> list[float]:
         """Return the p50 and p99 duration of `count` single enqueue calls, in microseconds."""
-        taken: list[float] = []
+        elapsed: list[float] = []
         last: zhero.Job[object] | None = None
         for params in _params(count):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             last = await self.node.enqueue(jobs.on_loop, params)
-            taken.append(time.perf_counter() - began)
+            elapsed.append(time.perf_counter() - started_at)
         assert last is not None
-        await self._all_run(count, last)
-        return [percentile(taken, share) * 1e6 for share in (0.5, 0.99)]
+        await self._wait_until_run(count, last)
+        return [percentile(elapsed, share) * 1e6 for share in (0.5, 0.99)]
 
-    async def _all_run(self, count: int, last: zhero.Job[object]) -> None:
+    async def _wait_until_run(self, count: int, last: zhero.Job[object]) -> None:
         marks = Marks(self._report, self.name)
-        await jobs.within_patience(last.result(), self.name)
-        await marks.reach(count)
-        marks.take(count)
+        await jobs.with_timeout(last.result(), self.name)
+        await marks.wait_for(count)
+        marks.verify(count)
 
 
 def _params(count: int) -> list[dict[str, object]]:
@@ -101,23 +101,23 @@ async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
         for name in LEVELS:
             level = Level(name, folder, report)
             await stack.enter_async_context(level.node)
-            accepts = max(1, plan.jobs // ACCEPTS_SHARE)
+            accepts = max(1, plan.jobs // ACCEPTS_DIVISOR)
             for what, units, subject, baseline in (
                 ("enqueue_many", [""], level.enqueue_then_run, memory.enqueue_then_run),
                 ("enqueue_many and run", [""], level.enqueue_and_run, memory.enqueue_and_run),
-                ("accept", [", p50", ", p99"], level.accepts, memory.accepts),
+                ("accept", [", p50", ", p99"], level.time_accepts, memory.time_accepts),
             ):
                 columns = [column(f"{name}: {what}{unit}", "memory", "us/job") for unit in units]
                 report.measures += columns
                 count = accepts if what == "accept" else plan.jobs
-                await rounds(plan, columns, partial(subject, count), partial(baseline, count))
+                await run_rounds(plan, columns, partial(subject, count), partial(baseline, count))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    args = parser(__doc__, PLAN, QUICK).parse_args(argv)
-    plan = chosen(args)
+    args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
+    plan = plan_from_args(args)
     report = Report("journal: the cost of a job, compared with memory only", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure_all(plan, Path(folder), report), report, args.json)

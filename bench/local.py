@@ -32,7 +32,7 @@ import zhero
 
 from . import jobs
 from .jobs import TO, Marks
-from .measure import Measure, Plan, Report, chosen, column, parser, percentile, rounds, run
+from .measure import Measure, Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
 
 PLAN = Plan(jobs=50_000, repeats=9, seconds=15)
 QUICK = Plan(jobs=4_000, repeats=5, seconds=2)
@@ -45,9 +45,9 @@ BATCH = 1_000
 """Jobs in one `enqueue_many`."""
 BARE_PASSES = 20
 """Number of baseline passes per round. A single pass is so short that it could miss the load on a busy machine."""
-ROUND_TRIPS_SHARE = 10
-THREADS_SHARE = 10
-PROCESSES_SHARE = 25
+ROUND_TRIPS_DIVISOR = 10
+THREADS_DIVISOR = 10
+PROCESSES_DIVISOR = 25
 """Slower measurements divide the number of jobs per round by these values."""
 
 LOOP = "bare loop"
@@ -73,7 +73,7 @@ class Gate:
         self._opened.clear()
         for _ in range(WORKERS):
             await node.enqueue(self.task)
-        await jobs.within_patience(self._all_hold(), "jobs that hold the slots")
+        await jobs.with_timeout(self._all_hold(), "jobs that hold the slots")
 
     async def _all_hold(self) -> None:
         while self._holding < WORKERS:
@@ -96,58 +96,58 @@ class OnLoop:
 
     async def measure(self) -> None:
         """Measure all rows in table order."""
-        await self._filled("enqueue, one by one", self._one_by_one)
-        await self._filled(f"enqueue, {IN_FLIGHT} in flight", self._concurrently)
-        await self._filled(f"enqueue_many, by {BATCH:,}", self._many, "run a full queue")
+        await self._measure_fill("enqueue, one by one", self._one_by_one)
+        await self._measure_fill(f"enqueue, {IN_FLIGHT} in flight", self._concurrently)
+        await self._measure_fill(f"enqueue_many, by {BATCH:,}", self._many, "run a full queue")
         count = self._plan.jobs
         both = self._column("enqueue_many and run", LOOP, self._unit)
-        await rounds(self._plan, [both], partial(self._fill_and_run, count), partial(self._bare, count, 1))
-        count = max(1, count // ROUND_TRIPS_SHARE)
+        await run_rounds(self._plan, [both], partial(self._fill_and_run, count), partial(self._bare, count, 1))
+        count = max(1, count // ROUND_TRIPS_DIVISOR)
         # Round trips always use elapsed time, because that is what a caller waits for.
         for against, bare in (("bare await", self._bare_awaits), ("bare task", self._bare_tasks)):
             columns = [self._column(f"round trip, {name}", against, "us/job") for name in ("p50", "p99")]
-            await rounds(self._plan, columns, partial(self._round_trips, count), partial(bare, count))
+            await run_rounds(self._plan, columns, partial(self._round_trips, count), partial(bare, count))
 
     def _column(self, name: str, against: str, unit: str) -> Measure:
-        made = column(name, against, unit)
-        self._report.measures.append(made)
-        return made
+        measure = column(name, against, unit)
+        self._report.measures.append(measure)
+        return measure
 
-    async def _filled(self, name: str, fill: Fill, name_of_drain: str | None = None) -> None:
+    async def _measure_fill(self, name: str, fill: Fill, name_of_drain: str | None = None) -> None:
         columns = [self._column(name, LOOP, self._unit)]
         if name_of_drain is not None:
             columns.append(self._column(name_of_drain, LOOP, self._unit))
-        count, wanted = self._plan.jobs, len(columns)
+        count, column_count = self._plan.jobs, len(columns)
 
         async def subject() -> Sequence[float]:
-            return (await self._fill_then_run(count, name, fill))[:wanted]
+            return (await self._fill_then_run(count, name, fill))[:column_count]
 
-        await rounds(self._plan, columns, subject, partial(self._bare, count, wanted))
+        await run_rounds(self._plan, columns, subject, partial(self._bare, count, column_count))
 
     # --- on the node ----------------------------------------------------------------------------------------------
 
     async def _fill_then_run(self, count: int, name: str, fill: Fill) -> list[float]:
         await self._gate.close(self._node)
         try:
-            began = self._clock()
+            started_at = self._clock()
             last = await fill(count)
             filled = self._clock()
         finally:
             self._gate.open()
-        await self._all_run(name, count, last)
-        return [_us_each(filled - began, count), _us_each(self._clock() - filled, count)]
+        await self._wait_until_run(name, count, last)
+        return [_us_each(filled - started_at, count), _us_each(self._clock() - filled, count)]
 
     async def _fill_and_run(self, count: int) -> list[float]:
-        began = self._clock()
+        started_at = self._clock()
         last = await self._many(count)
-        await self._all_run("enqueue_many and run", count, last)
-        return [_us_each(self._clock() - began, count)]
+        await self._wait_until_run("enqueue_many and run", count, last)
+        return [_us_each(self._clock() - started_at, count)]
 
-    async def _all_run(self, name: str, count: int, last: zhero.Job[Any]) -> None:
+    async def _wait_until_run(self, name: str, count: int, last: zhero.Job[Any]) -> None:
         marks = Marks(self._report, name)
-        await jobs.within_patience(last.result(), name)
-        await marks.reach(count)
-        marks.take(count)
+        await jobs.with_timeout(last.result(), name)
+        await marks.wait_for(count)
+        marks.verify(count)
 
     async def _one_by_one(self, count: int) -> zhero.Job[Any]:
         enqueue = jobs.on_loop.enqueue
@@ -166,48 +166,50 @@ class OnLoop:
         return await jobs.on_loop.enqueue(to=TO, number=count - 1)
 
     async def _many(self, count: int) -> zhero.Job[Any]:
-        return await enqueued(self._node, jobs.on_loop, [{"to": TO, "number": number} for number in range(count)])
+        return await enqueue_in_batches(
+            self._node, jobs.on_loop, [{"to": TO, "number": number} for number in range(count)]
+        )
 
     async def _round_trips(self, count: int) -> list[float]:
-        taken: list[float] = []
+        elapsed: list[float] = []
         for number in range(count):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             job = await jobs.on_loop.enqueue(to=TO, number=number)
             await job.result()
-            taken.append(time.perf_counter() - began)
-        Marks(self._report, "round trip").take(count)
-        return _percentiles(taken)
+            elapsed.append(time.perf_counter() - started_at)
+        Marks(self._report, "round trip").verify(count)
+        return _percentiles(elapsed)
 
     # --- baselines ----------------------------------------------------------------------------------------------------
 
-    async def _bare(self, count: int, wanted: int) -> list[float]:
-        taken = 0.0
+    async def _bare(self, count: int, column_count: int) -> list[float]:
+        elapsed = 0.0
         for _ in range(BARE_PASSES):
-            began = self._clock()
+            started_at = self._clock()
             for number in range(count):
                 await jobs.no_op(to=TO, number=number)
-            taken += self._clock() - began
-            Marks(self._report, LOOP).take(count)
+            elapsed += self._clock() - started_at
+            Marks(self._report, LOOP).verify(count)
             await asyncio.sleep(0)  # Yield, because the node warns if the loop is blocked for a second.
-        return [_us_each(taken, count * BARE_PASSES)] * wanted
+        return [_us_each(elapsed, count * BARE_PASSES)] * column_count
 
     async def _bare_awaits(self, count: int) -> list[float]:
-        taken: list[float] = []
+        elapsed: list[float] = []
         for number in range(count):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             await jobs.no_op(to=TO, number=number)
-            taken.append(time.perf_counter() - began)
-        Marks(self._report, "bare await").take(count)
-        return _percentiles(taken)
+            elapsed.append(time.perf_counter() - started_at)
+        Marks(self._report, "bare await").verify(count)
+        return _percentiles(elapsed)
 
     async def _bare_tasks(self, count: int) -> list[float]:
-        taken: list[float] = []
+        elapsed: list[float] = []
         for number in range(count):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             await asyncio.create_task(jobs.no_op(to=TO, number=number))
-            taken.append(time.perf_counter() - began)
-        Marks(self._report, "bare task").take(count)
-        return _percentiles(taken)
+            elapsed.append(time.perf_counter() - started_at)
+        Marks(self._report, "bare task").verify(count)
+        return _percentiles(elapsed)
 
 
 # --- threads and processes ----------------------------------------------------------------------------------------
@@ -236,30 +238,30 @@ class Pool:
         report.measures.append(measure)
         subject = partial(self._on_node, node, plan.jobs, Marks(report, self.name, self.file))
         baseline = partial(self._in_pool, plan.jobs, Marks(report, self.against, self.file))
-        await rounds(plan, [measure], subject, baseline)
+        await run_rounds(plan, [measure], subject, baseline)
 
     async def _on_node(self, node: zhero.Node, count: int, marks: Marks) -> list[float]:
-        began = time.perf_counter()
-        last = await enqueued(node, self.task, [{**self.first, "number": number} for number in range(count)])
-        await jobs.within_patience(last.result(), self.name)
-        await marks.reach(count)  # Other jobs may finish after the last one.
-        taken = time.perf_counter() - began
-        marks.take(count)
-        return [_us_each(taken, count)]
+        started_at = time.perf_counter()
+        last = await enqueue_in_batches(node, self.task, [{**self.first, "number": number} for number in range(count)])
+        await jobs.with_timeout(last.result(), self.name)
+        await marks.wait_for(count)  # Other jobs may finish after the last one.
+        elapsed = time.perf_counter() - started_at
+        marks.verify(count)
+        return [_us_each(elapsed, count)]
 
     async def _in_pool(self, count: int, marks: Marks) -> list[float]:
         loop = asyncio.get_running_loop()
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         calls = [partial(self.function, **self.first, number=number) for number in range(count)]
-        await jobs.within_patience(
+        await jobs.with_timeout(
             asyncio.gather(*(loop.run_in_executor(self.executor, call) for call in calls)), self.against
         )
-        taken = time.perf_counter() - began
-        marks.take(count)
-        return [_us_each(taken, count)]
+        elapsed = time.perf_counter() - started_at
+        marks.verify(count)
+        return [_us_each(elapsed, count)]
 
 
-async def enqueued(node: zhero.Node, task: zhero.Task, batch: Sequence[dict[str, Any]]) -> zhero.Job[Any]:
+async def enqueue_in_batches(node: zhero.Node, task: zhero.Task, batch: Sequence[dict[str, Any]]) -> zhero.Job[Any]:
     """Enqueue the jobs `BATCH` at a time and return the last one."""
     for start in range(0, len(batch) - BATCH, BATCH):
         await node.enqueue_many(task, batch[start : start + BATCH])
@@ -280,11 +282,11 @@ def _percentiles(seconds: Sequence[float]) -> list[float]:
 
 async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> None:
     """Measure all rows on isolated nodes."""
-    node = partial(zhero.Node, cluster="bench", runtime_dir=folder, drain_timeout=jobs.PATIENCE_S)
+    node = partial(zhero.Node, cluster="bench", runtime_dir=folder, drain_timeout=jobs.TIMEOUT_S)
     gate = Gate()
-    threads = replace(plan, jobs=max(1, plan.jobs // THREADS_SHARE))
-    async with node([jobs.on_loop, jobs.in_thread, gate.task], workers=WORKERS) as it:
-        await OnLoop(it, gate, report, plan, cpu).measure()
+    threads = replace(plan, jobs=max(1, plan.jobs // THREADS_DIVISOR))
+    async with node([jobs.on_loop, jobs.in_thread, gate.task], workers=WORKERS) as running_node:
+        await OnLoop(running_node, gate, report, plan, cpu).measure()
         with ThreadPoolExecutor(WORKERS) as executor:
             pool = Pool(
                 "functions in threads",
@@ -295,11 +297,11 @@ async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> No
                 None,
                 executor,
             )
-            await pool.measure(it, report, threads)
+            await pool.measure(running_node, report, threads)
     file = folder / "marks"
     file.touch()
-    processes = replace(plan, jobs=max(1, plan.jobs // PROCESSES_SHARE))
-    async with node([jobs.in_process], workers=PROCESSES) as it:
+    processes = replace(plan, jobs=max(1, plan.jobs // PROCESSES_DIVISOR))
+    async with node([jobs.in_process], workers=PROCESSES) as running_node:
         # Forking is unsafe here, because this process already has threads.
         with ProcessPoolExecutor(PROCESSES, get_context("spawn")) as executor:
             pool = Pool(
@@ -311,19 +313,19 @@ async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> No
                 file,
                 executor,
             )
-            await pool.measure(it, report, processes)
-    for place in (file, None):
-        Marks(report, "after the end", place).take(0)
+            await pool.measure(running_node, report, processes)
+    for marks_file in (file, None):
+        Marks(report, "after the end", marks_file).verify(0)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     logging.getLogger("zhero").setLevel(logging.ERROR)  # Warnings about a busy loop are expected here.
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--cpu", action="store_true", help="measure coroutine jobs in CPU time; for a busy machine")
-    args = made.parse_args(argv)
-    plan = chosen(args)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--cpu", action="store_true", help="measure coroutine jobs in CPU time; for a busy machine")
+    args = arg_parser.parse_args(argv)
+    plan = plan_from_args(args)
     report = Report(
         "local: the cost of a job on one node, compared with a plain loop",
         {

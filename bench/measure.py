@@ -31,30 +31,30 @@ import zhero
 ROUNDS_MIN = 3
 """Number of rounds that run even after the time limit, because fewer give no useful range."""
 
-Take = Callable[[], Awaitable[Sequence[float]]]
+RoundFunction = Callable[[], Awaitable[Sequence[float]]]
 """A function that runs one round of the subject or the baseline and returns one cost per column."""
 
 
-class Wrong(Exception):
+class BenchmarkError(Exception):
     """An error that makes the results of a benchmark invalid."""
 
 
 # --- statistics ---------------------------------------------------------------------------------------------------
 
 
-def percentile(values: Sequence[float], share: float) -> float:
+def percentile(values: Sequence[float], fraction: float) -> float:
     """Return the smallest value that is at least as large as the given fraction of `values`.
 
     Args:
         values: At least one value, in any order.
         fraction: Greater than 0 and at most 1. The median is 0.5.
     """
-    rank = math.ceil(share * len(values))
+    rank = math.ceil(fraction * len(values))
     return sorted(values)[max(rank, 1) - 1]
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class Summary:
     """Summary statistics of a series of values."""
 
     min: float
@@ -63,14 +63,14 @@ class Spread:
     max: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
+    def of(cls, values: Sequence[float]) -> Summary:
         """Summarize a non-empty series."""
         return cls(min(values), percentile(values, 0.5), percentile(values, 0.99), max(values))
 
 
 def ratios(subject: Sequence[float], baseline: Sequence[float]) -> list[float]:
     """Divide the subject by the baseline, round by round."""
-    return [mine / other for mine, other in zip(subject, baseline, strict=True)]
+    return [subject_cost / baseline_cost for subject_cost, baseline_cost in zip(subject, baseline, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,9 +98,9 @@ class Measure:
             "against": self.against,
             "unit": self.unit,
             "rounds": len(self.subject),
-            "subject": asdict(Spread.of(self.subject)),
-            "baseline": asdict(Spread.of(self.baseline)),
-            "ratio": asdict(Spread.of(ratios(self.subject, self.baseline))),
+            "subject": asdict(Summary.of(self.subject)),
+            "baseline": asdict(Summary.of(self.baseline)),
+            "ratio": asdict(Summary.of(ratios(self.subject, self.baseline))),
             "subject_rounds": self.subject,
             "baseline_rounds": self.baseline,
         }
@@ -124,7 +124,9 @@ class Plan:
     seconds: float
 
 
-async def rounds(plan: Plan, columns: Sequence[Measure], subject: Take, baseline: Take, warm_up: bool = True) -> None:
+async def run_rounds(
+    plan: Plan, columns: Sequence[Measure], subject: RoundFunction, baseline: RoundFunction, warm_up: bool = True
+) -> None:
     """Run the subject and the baseline alternately and append their costs to `columns`.
 
     Args:
@@ -140,10 +142,10 @@ async def rounds(plan: Plan, columns: Sequence[Measure], subject: Take, baseline
         if number >= ROUNDS_MIN and time.perf_counter() >= until:
             break
         if number % 2:
-            mine, other = await subject(), await baseline()
+            subject_cost, baseline_cost = await subject(), await baseline()
         else:
-            other, mine = await baseline(), await subject()
-        for column, cost, base in zip(columns, mine, other, strict=True):
+            baseline_cost, subject_cost = await baseline(), await subject()
+        for column, cost, base in zip(columns, subject_cost, baseline_cost, strict=True):
             column.subject.append(cost)
             column.baseline.append(base)
 
@@ -178,7 +180,7 @@ class Report:
         self.counts[name] = (before[0] + expected, before[1] + counted)
 
     @property
-    def wrong(self) -> list[str]:
+    def mismatches(self) -> list[str]:
         """One message for each check whose total differs from the expected total."""
         return [
             f"{name}: {got} instead of {expected}" for name, (expected, got) in self.counts.items() if expected != got
@@ -191,7 +193,7 @@ class Report:
             "options": self.options,
             "measures": [measure.as_json() for measure in self.measures],
             "counts": {name: {"expected": want, "counted": got} for name, (want, got) in self.counts.items()},
-            "wrong": self.wrong,
+            "wrong": self.mismatches,
         }
 
 
@@ -214,55 +216,55 @@ def run(measuring: Coroutine[Any, Any, None], report: Report, as_json: bool) -> 
     """Run the measurements and print the report. Return 0 if the results are valid, and 1 otherwise."""
     try:
         asyncio.run(measuring)
-    except Wrong as error:
+    except BenchmarkError as error:
         print(f"failed: {error}", file=sys.stderr)
         return 1
-    print(json.dumps(report.as_json(), indent=2) if as_json else text(report))
-    for line in report.wrong:
+    print(json.dumps(report.as_json(), indent=2) if as_json else format_report(report))
+    for line in report.mismatches:
         print(f"wrong count: {line}", file=sys.stderr)
-    return 1 if report.wrong else 0
+    return 1 if report.mismatches else 0
 
 
-def text(report: Report) -> str:
+def format_report(report: Report) -> str:
     """Format a report as a text table."""
     head = ["measure", "baseline", "unit", "median", "min..max", "baseline median", "ratio", "min..max"]
     rows = [head, *(_row(measure) for measure in report.measures)]
-    widths = [max(len(row[place]) for row in rows) for place in range(len(head))]
+    widths = [max(len(row[index]) for row in rows) for index in range(len(head))]
     lines = [report.question, machine_line(report.machine), ""]
     for row in rows:
-        words = (
-            word.ljust(width) if place < 3 else word.rjust(width)
-            for place, (word, width) in enumerate(zip(row, widths, strict=True))
+        cells = (
+            cell.ljust(width) if index < 3 else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         )
-        lines.append("  ".join(words).rstrip())
-    wanted, counted = (sum(pair[place] for pair in report.counts.values()) for place in (0, 1))
+        lines.append("  ".join(cells).rstrip())
+    wanted, counted = (sum(pair[index] for pair in report.counts.values()) for index in (0, 1))
     return "\n".join([*lines, "", f"counted: {counted:,} of {wanted:,}"])
 
 
-def machine_line(it: dict[str, Any]) -> str:
+def machine_line(info: dict[str, Any]) -> str:
     """Format the result of `machine()` as one line."""
     return (
-        f"{it['python']}, zhero {it['zhero']}, pyzmq {it['pyzmq']} (libzmq {it['libzmq']}), msgpack {it['msgpack']}; "
-        f"{it['system']} {it['processor']}, {it['cores']} cores, load {it['load']}"
+        f"{info['python']}, zhero {info['zhero']}, pyzmq {info['pyzmq']} (libzmq {info['libzmq']}), msgpack {info['msgpack']}; "
+        f"{info['system']} {info['processor']}, {info['cores']} cores, load {info['load']}"
     )
 
 
 def _row(measure: Measure) -> list[str]:
-    subject, baseline = Spread.of(measure.subject), Spread.of(measure.baseline)
-    ratio = Spread.of(ratios(measure.subject, measure.baseline))
+    subject, baseline = Summary.of(measure.subject), Summary.of(measure.baseline)
+    ratio = Summary.of(ratios(measure.subject, measure.baseline))
     return [
         measure.name,
         measure.against,
         measure.unit,
-        short(subject.median),
-        f"{short(subject.min)}..{short(subject.max)}",
-        short(baseline.median),
-        short(ratio.median),
-        f"{short(ratio.min)}..{short(ratio.max)}",
+        format_number(subject.median),
+        f"{format_number(subject.min)}..{format_number(subject.max)}",
+        format_number(baseline.median),
+        format_number(ratio.median),
+        f"{format_number(ratio.min)}..{format_number(ratio.max)}",
     ]
 
 
-def short(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a value with three significant digits, keeping all digits before the decimal point."""
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
     return f"{value:,.{max(digits, 0)}f}"
@@ -271,21 +273,23 @@ def short(value: float) -> str:
 # --- the command line ---------------------------------------------------------------------------------------------
 
 
-def parser(description: str, plan: Plan, quick: Plan) -> argparse.ArgumentParser:
+def make_parser(description: str, plan: Plan, quick: Plan) -> argparse.ArgumentParser:
     """Create a parser with the common options. Defaults come from `plan`, or from `quick` with `--quick`."""
-    made = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--jobs", type=_positive, help=f"jobs per round; default {plan.jobs:,}, quick {quick.jobs:,}")
-    made.add_argument("--repeats", type=_positive, help=f"rounds; default {plan.repeats}, quick {quick.repeats}")
-    made.add_argument(
+    arg_parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arg_parser.add_argument(
+        "--jobs", type=_positive, help=f"jobs per round; default {plan.jobs:,}, quick {quick.jobs:,}"
+    )
+    arg_parser.add_argument("--repeats", type=_positive, help=f"rounds; default {plan.repeats}, quick {quick.repeats}")
+    arg_parser.add_argument(
         "--seconds", type=float, help=f"time limit per measure; default {plan.seconds:g}, quick {quick.seconds:g}"
     )
-    made.add_argument("--quick", action="store_true", help="run a shorter version")
-    made.add_argument("--json", action="store_true", help="print JSON, including every round")
-    made.set_defaults(plan=plan, quick_plan=quick)
-    return made
+    arg_parser.add_argument("--quick", action="store_true", help="run a shorter version")
+    arg_parser.add_argument("--json", action="store_true", help="print JSON, including every round")
+    arg_parser.set_defaults(plan=plan, quick_plan=quick)
+    return arg_parser
 
 
-def chosen(args: argparse.Namespace) -> Plan:
+def plan_from_args(args: argparse.Namespace) -> Plan:
     """Return the default plan, overridden by the options given on the command line."""
     base: Plan = args.quick_plan if args.quick else args.plan
     return Plan(
@@ -295,8 +299,8 @@ def chosen(args: argparse.Namespace) -> Plan:
     )
 
 
-def _positive(said: str) -> int:
-    number = int(said)
+def _positive(value: str) -> int:
+    number = int(value)
     if number < 1:
         raise argparse.ArgumentTypeError("must be at least 1")
     return number

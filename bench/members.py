@@ -48,20 +48,20 @@ from zhero.sim.judges.members import find_disagreement
 from zhero.sim.scene import Scenario
 from zhero.sim.world import Simulation
 
-from .measure import Plan, Report, Wrong, chosen, column, parser, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
 
 PLAN = Plan(jobs=1, repeats=20, seconds=20)
 QUICK = Plan(jobs=1, repeats=2, seconds=1)
 """Here `repeats` is the number of kills, and `seconds` is the length of each traffic and CPU sample."""
 PARTS = ("kill", "stop", "idle", "sim")
 CLUSTER = "bench"
-STOPS, LOOKS, VIEWS = 3, 3, 3
+STOPS, SAMPLES, CONVERGENCE_ROUNDS = 3, 3, 3
 """Number of rounds for the SIGSTOP, idle and convergence rows. `--quick` runs one of each."""
-CROWDS = {3: 3, 10: 5, 50: 5}
+PROCESS_COUNTS = {3: 3, 10: 5, 50: 5}
 """Number of processes for each cluster size."""
-SIMULATED = {50: VIEWS, 200: 1}
+SIMULATED = {50: CONVERGENCE_ROUNDS, 200: 1}
 """Number of rounds for each simulated cluster size. A round with 200 nodes takes a minute of CPU time."""
-BEATS_HEARD = 4
+SETTLE_HEARTBEATS = 4
 """Heartbeat intervals to wait after nodes join. A node can detect a lost connection only once it has connected."""
 CHILD_MAX_S = 120.0
 """Time limit for any wait, after which the benchmark fails."""
@@ -75,16 +75,16 @@ _FRAME_HEADER_BYTES = 2
 # --- child process ----------------------------------------------------------------------------------------------------
 
 
-def said_bytes() -> int:
+def sent_bytes() -> int:
     """Return the bytes that peers have acknowledged on all TCP connections of this process."""
     total = 0
     for entry in os.listdir("/proc/self/fd"):
         try:
             if not os.readlink(f"/proc/self/fd/{entry}").startswith("socket:"):
                 continue
-            with socket.socket(fileno=os.dup(int(entry))) as one:
-                if one.family in (socket.AF_INET, socket.AF_INET6):
-                    info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+            with socket.socket(fileno=os.dup(int(entry))) as sock:
+                if sock.family in (socket.AF_INET, socket.AF_INET6):
+                    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
                     total += struct.unpack_from("Q", info, _BYTES_ACKED_AT)[0]
         except OSError:  # The descriptor was closed in the meantime.
             continue
@@ -97,33 +97,33 @@ def cpu_s() -> float:
     return used.ru_utime + used.ru_stime
 
 
-async def be(names: Sequence[str], folder: str, profile: str) -> None:
+async def run_child(names: Sequence[str], folder: str, profile: str) -> None:
     """Run the named nodes. Report each member that dies, and reply to each line on stdin with a status."""
     logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Dead members are expected here.
-    loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
-    loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline()))
+    loop, commands = asyncio.get_running_loop(), asyncio.Queue[str]()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline()))
 
     async def watch(node: zhero.Node, events: zhero.Events) -> None:
         async for event in events:
             if isinstance(event, zhero.MemberEvent) and event.kind == "died":
-                tell({"at": time.monotonic(), "by": node.name, "dead": event.name})
+                send_reply({"at": time.monotonic(), "by": node.name, "dead": event.name})
 
     async with contextlib.AsyncExitStack() as stack:
         nodes = [zhero.Node([], name=name, cluster=CLUSTER, runtime_dir=folder, profile=profile) for name in names]
         await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
         watching = [asyncio.ensure_future(watch(node, node.events())) for node in nodes]
-        while await asked.get():
-            alive = [sum(it.standing == "alive" for it in node.members()) for node in nodes]
-            me = {it.name: it.endpoint for node in nodes for it in node.members() if it.is_me}
-            said = said_bytes() if sys.platform == "linux" else 0
-            tell({"alive": alive, "endpoints": me, "sent_bytes": said, "cpu_s": cpu_s(), "at": time.monotonic()})
-        for one in watching:
-            one.cancel()
+        while await commands.get():
+            alive = [sum(item.standing == "alive" for item in node.members()) for node in nodes]
+            me = {item.name: item.endpoint for node in nodes for item in node.members() if item.is_me}
+            sent = sent_bytes() if sys.platform == "linux" else 0
+            send_reply({"alive": alive, "endpoints": me, "sent_bytes": sent, "cpu_s": cpu_s(), "at": time.monotonic()})
+        for watcher in watching:
+            watcher.cancel()
 
 
-def tell(what: dict[str, Any]) -> None:
+def send_reply(message: dict[str, Any]) -> None:
     """Send one line of JSON to the parent process."""
-    print(json.dumps(what), flush=True)
+    print(json.dumps(message), flush=True)
 
 
 # --- parent process ---------------------------------------------------------------------------------------------------
@@ -145,11 +145,11 @@ class Child:
     async def listen(self) -> None:
         assert self.process.stdout is not None
         async for line in self.process.stdout:
-            told = json.loads(line)
-            if "dead" in told:
-                self.died_at.setdefault((told["by"], told["dead"]), told["at"])
+            reply = json.loads(line)
+            if "dead" in reply:
+                self.died_at.setdefault((reply["by"], reply["dead"]), reply["at"])
             else:
-                self.answers.put_nowait(told)
+                self.answers.put_nowait(reply)
 
     async def ask(self) -> dict[str, Any]:
         """Request and return the status of the child's nodes."""
@@ -158,7 +158,7 @@ class Child:
         return await self.answers.get()
 
 
-class Herd:
+class ProcessGroup:
     """The child processes of one cluster. `close` kills those that remain."""
 
     def __init__(self, folder: str, profile: str) -> None:
@@ -180,15 +180,15 @@ class Herd:
         self._listening[child] = asyncio.create_task(child.listen())
         return child
 
-    async def agree(self, count: int, heard: bool = True) -> None:
+    async def wait_for_members(self, count: int, settle: bool = True) -> None:
         """Wait until every node sees `count` live members. If `settle` is true, also wait a few heartbeats."""
-        await until(lambda: self._count(count), f"{count} nodes did not form a cluster")
-        if heard:
-            await asyncio.sleep(BEATS_HEARD * PROFILES[self.profile].heartbeat_ms / 1000)
+        await wait_until(lambda: self._count(count), f"{count} nodes did not form a cluster")
+        if settle:
+            await asyncio.sleep(SETTLE_HEARTBEATS * PROFILES[self.profile].heartbeat_ms / 1000)
 
     async def _count(self, count: int) -> bool:
-        told = await asyncio.gather(*(child.ask() for child in self.children))
-        return all(alive == count for it in told for alive in it["alive"])
+        reply = await asyncio.gather(*(child.ask() for child in self.children))
+        return all(alive == count for item in reply for alive in item["alive"])
 
     async def remove(self, child: Child) -> None:
         """Kill the child if it is still running, and remove it from the group."""
@@ -204,17 +204,17 @@ class Herd:
 
 
 @contextlib.asynccontextmanager
-async def herd(profile: str) -> AsyncGenerator[Herd]:
+async def process_group(profile: str) -> AsyncGenerator[ProcessGroup]:
     """Yield an empty process group, and kill its processes on exit."""
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
-        made = Herd(folder, profile)
+        arg_parser = ProcessGroup(folder, profile)
         try:
-            yield made
+            yield arg_parser
         finally:
-            await made.close()
+            await arg_parser.close()
 
 
-async def until(condition: Callable[[], Any], otherwise: str) -> None:
+async def wait_until(condition: Callable[[], Any], error_message: str) -> None:
     """Wait until `condition`, a function or coroutine function, returns a true value.
 
     Raises:
@@ -223,12 +223,12 @@ async def until(condition: Callable[[], Any], otherwise: str) -> None:
     try:
         async with asyncio.timeout(CHILD_MAX_S):
             while True:
-                so = condition()
-                if await so if asyncio.iscoroutine(so) else so:
+                result = condition()
+                if await result if asyncio.iscoroutine(result) else result:
                     return
                 await asyncio.sleep(0.01)
     except TimeoutError:
-        raise Wrong(otherwise) from None
+        raise BenchmarkError(error_message) from None
 
 
 # --- failure detection ------------------------------------------------------------------------------------------------
@@ -247,45 +247,47 @@ async def refused_after_s(endpoint: str, since: float) -> float:
             continue
         writer.close()
         await asyncio.sleep(0.001)
-    raise Wrong(f"{endpoint} is still listening after its process was killed")
+    raise BenchmarkError(f"{endpoint} is still listening after its process was killed")
 
 
-async def die(of: Herd, number: int, sign: signal.Signals, report: Report) -> tuple[float, float]:
+async def kill_one(group: ProcessGroup, number: int, signum: signal.Signals, report: Report) -> tuple[float, float]:
     """Start a third process and send it the given signal.
 
     Returns:
         The milliseconds until both other nodes declare it dead, and the milliseconds until its port refuses connections
         (0 unless the signal is SIGKILL).
     """
-    victim = await of.start([f"victim-{number}"])
-    others = [child for child in of.children if child is not victim]
-    await of.agree(3)
+    victim = await group.start([f"victim-{number}"])
+    others = [child for child in group.children if child is not victim]
+    await group.wait_for_members(3)
     endpoint = (await victim.ask())["endpoints"][victim.names[0]]
     since = time.monotonic()
-    os.kill(victim.process.pid, sign)
-    refused_s = await refused_after_s(endpoint, since) if sign is signal.SIGKILL else 0.0
+    os.kill(victim.process.pid, signum)
+    refused_s = await refused_after_s(endpoint, since) if signum is signal.SIGKILL else 0.0
     keys = [(child, (name, victim.names[0])) for child in others for name in child.names]
-    await until(lambda: all(key in child.died_at for child, key in keys), f"{victim.names[0]} was not declared dead")
-    await of.remove(victim)
-    report.count(f"declared dead after {sign.name}", len(keys), len(keys))
+    await wait_until(
+        lambda: all(key in child.died_at for child, key in keys), f"{victim.names[0]} was not declared dead"
+    )
+    await group.remove(victim)
+    report.count(f"declared dead after {signum.name}", len(keys), len(keys))
     return 1e3 * (max(child.died_at[key] for child, key in keys) - since), 1e3 * refused_s
 
 
-async def measure_deaths(profile: str, sign: signal.Signals, rounds: int, report: Report) -> None:
+async def measure_deaths(profile: str, signum: signal.Signals, rounds: int, report: Report) -> None:
     """Measure the detection time with a new victim process in each round."""
-    killed = sign is signal.SIGKILL
-    measure = column(f"{sign.name} to dead", "port refuses" if killed else "profile timeouts", "ms")
+    killed = signum is signal.SIGKILL
+    measure = column(f"{signum.name} to dead", "port refuses" if killed else "profile timeouts", "ms")
     report.measures.append(measure)
-    async with herd(profile) as of:
+    async with process_group(profile) as group:
         for name in ("one", "two"):
-            await of.start([name])
+            await group.start([name])
         for number in range(rounds):
-            taken_ms, refused_ms = await die(of, number, sign, report)
-            measure.subject.append(taken_ms)
-            measure.baseline.append(refused_ms if killed else promised_ms(PROFILES[profile], 3))
+            elapsed_ms, refused_ms = await kill_one(group, number, signum, report)
+            measure.subject.append(elapsed_ms)
+            measure.baseline.append(refused_ms if killed else expected_detection_ms(PROFILES[profile], 3))
 
 
-def promised_ms(profile: Profile, members: int) -> float:
+def expected_detection_ms(profile: Profile, members: int) -> float:
     """Return the time from a node's last message until it is declared dead, if others confirm the suspicion."""
     return profile.silence_ms + profile.ping_ms + profile.suspicion_ms * max(1.0, math.log10(members))
 
@@ -293,81 +295,81 @@ def promised_ms(profile: Profile, members: int) -> float:
 # --- idle cost --------------------------------------------------------------------------------------------------------
 
 
-def beats_bytes_per_s(nodes: int, profile: Profile) -> float:
+def heartbeat_bytes_per_s(nodes: int, profile: Profile) -> float:
     """Return the bytes per second that one node sends as heartbeats."""
-    life = Incarnation(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
-    beat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
-    size = len(wire.encode(Frame(life, None, [beat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
+    incarnation = Incarnation(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
+    heartbeat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
+    size = len(wire.encode(Frame(incarnation, None, [heartbeat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
     return size * (nodes - 1) * 1000 / profile.heartbeat_ms
 
 
-async def watched(children: Sequence[Child], seconds: float) -> tuple[float, float]:
+async def sample_idle_cost(children: Sequence[Child], seconds: float) -> tuple[float, float]:
     """Sample the children for `seconds`. Return the bytes sent and CPU milliseconds, per node and second."""
     before = [await child.ask() for child in children]
     await asyncio.sleep(seconds)
     after = [await child.ask() for child in children]
-    said = cpu = 0.0
+    sent = cpu = 0.0
     for was, now in zip(before, after, strict=True):
-        said += (now["sent_bytes"] - was["sent_bytes"]) / (now["at"] - was["at"])
+        sent += (now["sent_bytes"] - was["sent_bytes"]) / (now["at"] - was["at"])
         cpu += 1e3 * (now["cpu_s"] - was["cpu_s"]) / (now["at"] - was["at"])
     nodes = sum(len(child.names) for child in children)
-    return said / nodes, cpu / nodes
+    return sent / nodes, cpu / nodes
 
 
-async def measure_chatter(plan: Plan, profile: str, nodes: int, looks: int, report: Report) -> None:
+async def measure_idle_cost(plan: Plan, profile: str, nodes: int, samples: int, report: Report) -> None:
     """Measure the traffic and CPU time of an idle cluster, with a single node as the CPU baseline."""
-    chatter = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
+    traffic = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
     idle = column(f"idle cpu, {nodes} nodes", "single node", "ms/s per node")
-    report.measures += [chatter, idle] if sys.platform == "linux" else [idle]
-    async with herd(profile) as alone, herd(profile) as of:
+    report.measures += [traffic, idle] if sys.platform == "linux" else [idle]
+    async with process_group(profile) as alone, process_group(profile) as group:
         await alone.start(["alone"])
-        count = CROWDS[nodes]
+        count = PROCESS_COUNTS[nodes]
         for number in range(count):
-            await of.start([f"node-{it}" for it in range(number, nodes, count)])
-        await of.agree(nodes)
-        await alone.agree(1)
-        for _ in range(looks):
-            (said, cpu), (_, cpu_alone) = await asyncio.gather(
-                watched(of.children, plan.seconds), watched(alone.children, plan.seconds)
+            await group.start([f"node-{item}" for item in range(number, nodes, count)])
+        await group.wait_for_members(nodes)
+        await alone.wait_for_members(1)
+        for _ in range(samples):
+            (sent, cpu), (_, cpu_alone) = await asyncio.gather(
+                sample_idle_cost(group.children, plan.seconds), sample_idle_cost(alone.children, plan.seconds)
             )
-            chatter.subject.append(said)
-            chatter.baseline.append(beats_bytes_per_s(nodes, PROFILES[profile]))
+            traffic.subject.append(sent)
+            traffic.baseline.append(heartbeat_bytes_per_s(nodes, PROFILES[profile]))
             idle.subject.append(cpu)
             idle.baseline.append(cpu_alone)
-        told = [await child.ask() for child in of.children]
-        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
+        reply = [await child.ask() for child in group.children]
+        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(item["alive"]) for item in reply))
 
 
 # --- simulated ----------------------------------------------------------------------------------------------------
 
 
-def one_view(nodes: int, seed: int, profile: str, report: Report) -> tuple[float, float]:
+def simulate_convergence(nodes: int, seed: int, profile: str, report: Report) -> tuple[float, float]:
     """Return the virtual milliseconds and CPU seconds until the simulated nodes agree on the member list."""
-    scene = Scenario(nodes=nodes, hosts=nodes, profile=profile, seeds="first", idle=True)
+    scenario = Scenario(nodes=nodes, hosts=nodes, profile=profile, seeds="first", idle=True)
     gc.collect()
     gc.disable()  # A simulation only grows until it ends, so collection would waste time.
     try:
         began_s = time.process_time()
-        world = Simulation(seed, generates_load=False, scenario=scene)
-        world.start()
-        world.run_until(
-            VIRTUAL_MAX_US, lambda: len(world.live_nodes) == nodes and not find_disagreement(world.live_nodes)
+        simulation = Simulation(seed, generates_load=False, scenario=scenario)
+        simulation.start()
+        simulation.run_until(
+            VIRTUAL_MAX_US, lambda: len(simulation.live_nodes) == nodes and not find_disagreement(simulation.live_nodes)
         )
-        taken_s = time.process_time() - began_s
+        elapsed_s = time.process_time() - began_s
     finally:
         gc.enable()
-    report.count(f"converged, {nodes} simulated nodes", 1, not find_disagreement(world.live_nodes))
-    return world.now_us / 1e3, taken_s
+    report.count(f"converged, {nodes} simulated nodes", 1, not find_disagreement(simulation.live_nodes))
+    return simulation.now_us / 1e3, elapsed_s
 
 
-async def measure_views(profile: str, nodes: int, rounds: int, report: Report) -> None:
+async def measure_convergence(profile: str, nodes: int, rounds: int, report: Report) -> None:
     """Compare the convergence of `nodes` simulated nodes with that of three."""
     virtual = column(f"convergence, {nodes} simulated", "3 simulated", "virtual ms")
     cpu = column(f"convergence, {nodes} simulated", "3 simulated", "s of cpu")
     report.measures += [virtual, cpu]
     for seed in range(rounds):
         for measures, count in (("subject", nodes), ("baseline", 3)):
-            virtual_ms, cpu_taken_s = one_view(count, seed, profile, report)
+            virtual_ms, cpu_taken_s = simulate_convergence(count, seed, profile, report)
             getattr(virtual, measures).append(virtual_ms)
             getattr(cpu, measures).append(cpu_taken_s)
 
@@ -382,25 +384,27 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
     if "stop" in parts:
         await measure_deaths(profile, signal.SIGSTOP, 1 if quick else STOPS, report)
     if "idle" in parts:
-        for nodes in (3, 10) if quick else CROWDS:
-            await measure_chatter(plan, profile, nodes, 1 if quick else LOOKS, report)
+        for nodes in (3, 10) if quick else PROCESS_COUNTS:
+            await measure_idle_cost(plan, profile, nodes, 1 if quick else SAMPLES, report)
     if "sim" in parts:
         for nodes, rounds in {50: 1}.items() if quick else SIMULATED.items():
-            await measure_views(profile, nodes, rounds, report)
+            await measure_convergence(profile, nodes, rounds, report)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--profile", choices=PROFILES, help="timing profile; default: lan, or fast with --quick")
-    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
-    made.add_argument("--child", action="append", metavar="NAME", help="internal: run a node with this name")
-    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
-    args = made.parse_args(argv)
-    plan, profile = chosen(args), args.profile or ("fast" if args.quick else "lan")
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--profile", choices=PROFILES, help="timing profile; default: lan, or fast with --quick")
+    arg_parser.add_argument(
+        "--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all"
+    )
+    arg_parser.add_argument("--child", action="append", metavar="NAME", help="internal: run a node with this name")
+    arg_parser.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
+    args = arg_parser.parse_args(argv)
+    plan, profile = plan_from_args(args), args.profile or ("fast" if args.quick else "lan")
     if args.child is not None:
-        asyncio.run(be(args.child, str(args.folder), profile))
+        asyncio.run(run_child(args.child, str(args.folder), profile))
         return 0
     parts: list[str] = args.only or list(PARTS)
     options = {"repeats": plan.repeats, "seconds": plan.seconds, "profile": profile, "only": parts}

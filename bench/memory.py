@@ -31,7 +31,7 @@ from zhero.codec.values import encode
 
 from . import jobs
 from .jobs import TO
-from .measure import Plan, Report, Wrong, chosen, column, parser, percentile, rounds, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
 
 PLAN = Plan(jobs=1_000_000, repeats=3, seconds=180)
 QUICK = Plan(jobs=30_000, repeats=3, seconds=10)
@@ -52,30 +52,32 @@ def resident_bytes() -> int:
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except FileNotFoundError:  # not Linux
-        told = subprocess.run(["ps", "-o", "rss=", "-p", str(os.getpid())], capture_output=True, text=True, check=True)
-        return int(told.stdout) * 1024
+        result = subprocess.run(
+            ["ps", "-o", "rss=", "-p", str(os.getpid())], capture_output=True, text=True, check=True
+        )
+        return int(result.stdout) * 1024
 
 
-def pass_ms() -> float:
+def gc_pass_ms() -> float:
     """Return the median duration of a full garbage collection."""
-    taken: list[float] = []
+    elapsed: list[float] = []
     for _ in range(PASSES):
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         gc.collect()
-        taken.append((time.perf_counter() - began) * 1e3)
-    return percentile(taken, 0.5)
+        elapsed.append((time.perf_counter() - started_at) * 1e3)
+    return percentile(elapsed, 0.5)
 
 
 async def hold(holder: str, count: int, folder: Path) -> dict[str, float]:
     """Hold `count` jobs, or only their arguments, and return what that costs."""
     node = zhero.Node([jobs.on_loop], cluster="bench", runtime_dir=folder, workers=0, max_jobs=2 * count + 1)
     async with node:
-        kept: deque[bytes] = deque()
+        payloads: deque[bytes] = deque()
         gc.collect()
         before = resident_bytes()
         if holder == "deque":
-            kept.extend(encode({"to": TO, "number": number}, "params") for number in range(count))
-            held = len(kept)
+            payloads.extend(encode({"to": TO, "number": number}, "params") for number in range(count))
+            held = len(payloads)
         elif holder == "ready":
             for start in range(0, count, BATCH):
                 numbers = range(start, min(start + BATCH, count))
@@ -88,15 +90,15 @@ async def hold(holder: str, count: int, folder: Path) -> dict[str, float]:
             held = await node.queue_length("delayed")
         gc.collect()
         grown = resident_bytes() - before
-        told = {"bytes": grown / count, "pass_ms": pass_ms(), "held": held}
-        told["abandoned"] = await node.aclose(drain_timeout=0)
-    return told
+        result = {"bytes": grown / count, "pass_ms": gc_pass_ms(), "held": held}
+        result["abandoned"] = await node.aclose(drain_timeout=0)
+    return result
 
 
 # --- parent process ---------------------------------------------------------------------------------------------------
 
 
-async def measured(holder: str, count: int, report: Report) -> Sequence[float]:
+async def measure_in_child(holder: str, count: int, report: Report) -> Sequence[float]:
     """Return the bytes per job and the milliseconds per collection, measured in a new process.
 
     Raises:
@@ -106,31 +108,31 @@ async def measured(holder: str, count: int, report: Report) -> Sequence[float]:
         command = [sys.executable, "-m", "bench.memory", "--hold", holder, "--jobs", str(count), "--folder", folder]
         child = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_MAX_S, check=False)
     if child.returncode != 0:
-        raise Wrong(f"{holder}: exit code {child.returncode}: {child.stderr.strip()}")
-    told = json.loads(child.stdout)
-    report.count(f"{holder}, held", count, told["held"])
-    report.count(f"{holder}, abandoned at shutdown", 0 if holder == "deque" else count, told["abandoned"])
-    return [told["bytes"], told["pass_ms"]]
+        raise BenchmarkError(f"{holder}: exit code {child.returncode}: {child.stderr.strip()}")
+    result = json.loads(child.stdout)
+    report.count(f"{holder}, held", count, result["held"])
+    report.count(f"{holder}, abandoned at shutdown", 0 if holder == "deque" else count, result["abandoned"])
+    return [result["bytes"], result["pass_ms"]]
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
     """Measure ready and delayed jobs, each against its own deque baseline."""
-    baseline = partial(measured, "deque", plan.jobs, report)
+    baseline = partial(measure_in_child, "deque", plan.jobs, report)
     for holder in ("ready", "delayed"):
         columns = [column(f"{holder}: memory", "deque of bytes", "bytes/job")]
         columns.append(column(f"{holder}: full gc pass", "deque of bytes", f"ms at {plan.jobs:,}"))
         report.measures += columns
-        await rounds(plan, columns, partial(measured, holder, plan.jobs, report), baseline, warm_up=False)
+        await run_rounds(plan, columns, partial(measure_in_child, holder, plan.jobs, report), baseline, warm_up=False)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--hold", choices=HOLDERS, help="internal: run as the process that holds the jobs")
-    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
-    args = made.parse_args(argv)
-    plan = chosen(args)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--hold", choices=HOLDERS, help="internal: run as the process that holds the jobs")
+    arg_parser.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
+    args = arg_parser.parse_args(argv)
+    plan = plan_from_args(args)
     if args.hold is not None:
         print(json.dumps(asyncio.run(hold(args.hold, plan.jobs, args.folder))))
         return 0

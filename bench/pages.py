@@ -28,7 +28,7 @@ from zhero.web.server import DashboardServer
 from zhero.web.site import Dashboard
 
 from .jobs import TO
-from .measure import Plan, Report, Wrong, chosen, column, parser, rounds, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .processes import Child, cpu_s, start
 
 PLAN = Plan(jobs=99_999, repeats=10, seconds=30)
@@ -36,7 +36,7 @@ QUICK = Plan(jobs=9_999, repeats=5, seconds=5)
 NODES = 3
 TASKS = 500
 BATCH = 1_000
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 SCREENS = {
     "overview": "overview",
@@ -54,26 +54,26 @@ SCREENS = {
 # --- child processes --------------------------------------------------------------------------------------------------
 
 
-async def keep(params: dict[str, int | str]) -> None:
+async def never_runs(params: dict[str, int | str]) -> None:
     """Do nothing. The nodes have no workers, so this task never runs."""
 
 
 async def hold(folder: Path, count: int) -> None:
     """Hold `count` jobs and serve the dashboard until stdin closes."""
     logging.getLogger("zhero").setLevel(logging.CRITICAL)  # The jobs are dropped at shutdown on purpose.
-    tasks = [zhero.task(name=f"task{number}")(keep) for number in range(TASKS)]
+    tasks = [zhero.task(name=f"task{number}")(never_runs) for number in range(TASKS)]
     loop = asyncio.get_running_loop()
     async with zhero.Node(tasks, cluster="bench", runtime_dir=folder, workers=0, data_dir="none") as node:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(node.members()) < NODES:
                 await asyncio.sleep(0.05)
         for number, first in enumerate(range(0, count, BATCH)):
             numbers = range(first, min(first + BATCH, count))
-            await node.enqueue_many(f"task{number % TASKS}", [{"to": TO, "number": it} for it in numbers])
+            await node.enqueue_many(f"task{number % TASKS}", [{"to": TO, "number": item} for item in numbers])
         async with DashboardServer(Dashboard(node, allow=local), "127.0.0.1", 0) as web:
-            Child.tell({"url": web.url})
+            Child.send_reply({"url": web.url})
             while await loop.run_in_executor(None, sys.stdin.readline):
-                Child.tell({"cpu_s": cpu_s()})
+                Child.send_reply({"cpu_s": cpu_s()})
         await node.aclose(drain_timeout=0)
 
 
@@ -82,18 +82,18 @@ async def hold(folder: Path, count: int) -> None:
 
 def fetch(url: str) -> bytes:
     """Return the response body of `url`, ignoring any proxy set in the environment."""
-    opened: bytes = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_S).read()
-    return opened
+    body: bytes = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=TIMEOUT_S).read()
+    return body
 
 
-async def answered(url: str, nodes: Sequence[Child]) -> Sequence[float]:
+async def time_request(url: str, nodes: Sequence[Child]) -> Sequence[float]:
     """Return the response time and the total CPU time of all nodes for one request, in milliseconds."""
     before = [(await node.ask("cpu"))["cpu_s"] for node in nodes]
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     await asyncio.to_thread(fetch, url)
-    taken_s = time.perf_counter() - began
+    elapsed_s = time.perf_counter() - started_at
     after = [(await node.ask("cpu"))["cpu_s"] for node in nodes]
-    return [taken_s * 1e3, (sum(after) - sum(before)) * 1e3]
+    return [elapsed_s * 1e3, (sum(after) - sum(before)) * 1e3]
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
@@ -105,25 +105,27 @@ async def measure_all(plan: Plan, report: Report) -> None:
         for _ in range(NODES):
             nodes.append(await start("bench.pages", "--hold", folder, "--jobs", str(share)))
             stack.push_async_callback(nodes[-1].end)
-        url, *_ = [(await node.hear())["url"] for node in nodes]
+        url, *_ = [(await node.receive())["url"] for node in nodes]
         held = json.loads(fetch(f"{url}api/overview"))["queues"]["global"]
         if held != share * NODES:
-            raise Wrong(f"expected {share * NODES} waiting jobs, found {held}")
+            raise BenchmarkError(f"expected {share * NODES} waiting jobs, found {held}")
         report.count("waiting jobs", share * NODES, held)
         for name, path in SCREENS.items():
             columns = [column(name, "GET /live", "ms"), column(f"{name}: CPU", "GET /live", "ms")]
             report.measures += columns
-            of_screen, of_nobody = (partial(answered, url + it, nodes) for it in (f"api/{path}", "live"))
-            await rounds(plan, columns, of_screen, of_nobody)
+            request_screen, request_live = (
+                partial(time_request, url + item, nodes) for item in (f"api/{path}", "live")
+            )
+            await run_rounds(plan, columns, request_screen, request_live)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--hold", type=Path, help="internal: run a node with this runtime directory")
-    args = made.parse_args(argv)
-    plan = chosen(args)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--hold", type=Path, help="internal: run a node with this runtime directory")
+    args = arg_parser.parse_args(argv)
+    plan = plan_from_args(args)
     if args.hold is not None:
         asyncio.run(hold(args.hold, plan.jobs))
         return 0

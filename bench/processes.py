@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from .measure import Wrong
+from .measure import BenchmarkError
 
 T = TypeVar("T")
 
@@ -25,20 +25,20 @@ class Child:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
-    async def hear(self) -> dict[str, Any]:
+    async def receive(self) -> dict[str, Any]:
         """Return the next message from the child."""
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
-            raise Wrong("a child process exited unexpectedly")
-        told: dict[str, Any] = json.loads(line)
-        return told
+            raise BenchmarkError("a child process exited unexpectedly")
+        message: dict[str, Any] = json.loads(line)
+        return message
 
-    async def ask(self, what: str, max_s: float = CHILD_MAX_S) -> dict[str, Any]:
+    async def ask(self, message: str, max_s: float = CHILD_MAX_S) -> dict[str, Any]:
         """Send a command and return the reply."""
         assert self._process.stdin is not None
-        self._process.stdin.write(what.encode() + b"\n")
-        return await within(self.hear(), f"no reply to {what}", max_s)
+        self._process.stdin.write(message.encode() + b"\n")
+        return await within(self.receive(), f"no reply to {message}", max_s)
 
     async def end(self) -> None:
         """Close the child's stdin, and kill the child if it has not exited after five seconds."""
@@ -56,9 +56,9 @@ class Child:
         await self._process.wait()
 
     @staticmethod
-    def tell(what: dict[str, Any]) -> None:
+    def send_reply(message: dict[str, Any]) -> None:
         """Send one message to the parent. Call this in the child process."""
-        print(json.dumps(what), flush=True)
+        print(json.dumps(message), flush=True)
 
 
 async def start(module: str, *options: str) -> Child:
@@ -72,7 +72,7 @@ async def start(module: str, *options: str) -> Child:
     return Child(process)
 
 
-async def within(waited_for: Awaitable[T], otherwise: str, max_s: float = CHILD_MAX_S) -> T:
+async def within(awaitable: Awaitable[T], error_message: str, max_s: float = CHILD_MAX_S) -> T:
     """Return the result of `awaitable`, waiting at most `max_s` seconds.
 
     Raises:
@@ -80,9 +80,9 @@ async def within(waited_for: Awaitable[T], otherwise: str, max_s: float = CHILD_
     """
     try:
         async with asyncio.timeout(max_s):
-            return await waited_for
+            return await awaitable
     except TimeoutError:
-        raise Wrong(otherwise) from None
+        raise BenchmarkError(error_message) from None
 
 
 def cpu_s() -> float:

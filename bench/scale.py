@@ -28,27 +28,27 @@ import zhero
 from zhero.core.limits import PROFILES
 
 from .jobs import burn
-from .measure import Plan, Report, Wrong, chosen, column, parser, rounds, run
-from .members import beats_bytes_per_s, herd, one_view, watched
-from .mesh import meet
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+from .members import heartbeat_bytes_per_s, process_group, sample_idle_cost, simulate_convergence
+from .mesh import time_full_mesh
 
 PLAN = Plan(jobs=600, repeats=3, seconds=60)
 QUICK = Plan(jobs=60, repeats=2, seconds=5)
 PARTS = ("cpu", "real", "sim")
-CROWDS = {False: (10, 50), True: (10,)}
+CLUSTER_SIZES = {False: (10, 50), True: (10,)}
 SIMULATED = {False: (100, 200), True: (50,)}
 NODES_PER_PROCESS = 10
-WATCHED_S = {False: 10.0, True: 1.0}
+SAMPLE_S = {False: 10.0, True: 1.0}
 JOB_S = 0.005
 """CPU time of a job."""
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 PROFILE = "lan"
 
 
 # --- more cores ---------------------------------------------------------------------------------------------------
 
 
-async def be(folder: str) -> None:
+async def run_child(folder: str) -> None:
     """Run a node with one worker until killed."""
     async with zhero.Node([burn], workers=1, cluster="bench", runtime_dir=folder):
         await asyncio.Event().wait()
@@ -62,8 +62,8 @@ async def cluster(count: int) -> AsyncGenerator[zhero.Node]:
             command = [sys.executable, "-m", "bench.scale", "--child", folder]
             children = [await asyncio.create_subprocess_exec(*command) for _ in range(count)]
             try:
-                async with asyncio.timeout(PATIENCE_S):
-                    while sum(it.standing == "alive" for it in node.members()) <= count:
+                async with asyncio.timeout(TIMEOUT_S):
+                    while sum(item.standing == "alive" for item in node.members()) <= count:
                         await asyncio.sleep(0.01)
                 yield node
             finally:
@@ -72,17 +72,17 @@ async def cluster(count: int) -> AsyncGenerator[zhero.Node]:
                     await child.wait()
 
 
-async def burned(node: zhero.Node, name: str, jobs: int, report: Report) -> Sequence[float]:
+async def time_cpu_jobs(node: zhero.Node, name: str, jobs: int, report: Report) -> Sequence[float]:
     """Enqueue the jobs in one batch and return the milliseconds per job until all results have arrived."""
-    began = time.perf_counter()
-    made = await node.enqueue_many(burn, [{"seconds": JOB_S} for _ in range(jobs)])
+    started_at = time.perf_counter()
+    enqueued_jobs = await node.enqueue_many(burn, [{"seconds": JOB_S} for _ in range(jobs)])
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            results = await asyncio.gather(*(job.result() for job in made))
+        async with asyncio.timeout(TIMEOUT_S):
+            results = await asyncio.gather(*(job.result() for job in enqueued_jobs))
     except TimeoutError:
-        raise Wrong(f"{name}: jobs are unfinished after {PATIENCE_S:g} s") from None
-    report.count(name, jobs, sum(turns > 0 for turns in results))
-    return [(time.perf_counter() - began) / jobs * 1e3]
+        raise BenchmarkError(f"{name}: jobs are unfinished after {TIMEOUT_S:g} s") from None
+    report.count(name, jobs, sum(iterations > 0 for iterations in results))
+    return [(time.perf_counter() - started_at) / jobs * 1e3]
 
 
 async def measure_cpu(plan: Plan, report: Report) -> None:
@@ -90,43 +90,43 @@ async def measure_cpu(plan: Plan, report: Report) -> None:
     measure = column("cpu jobs, 2 nodes", "1 node", "ms/job")
     report.measures.append(measure)
     async with cluster(2) as two, cluster(1) as one:
-        await rounds(
+        await run_rounds(
             plan,
             [measure],
-            partial(burned, two, "cpu jobs, 2 nodes", plan.jobs, report),
-            partial(burned, one, "cpu jobs, 1 node", plan.jobs, report),
+            partial(time_cpu_jobs, two, "cpu jobs, 2 nodes", plan.jobs, report),
+            partial(time_cpu_jobs, one, "cpu jobs, 1 node", plan.jobs, report),
         )
 
 
 # --- more nodes ---------------------------------------------------------------------------------------------------
 
 
-async def measure_crowd(nodes: int, watched_s: float, report: Report) -> None:
+async def measure_cluster(nodes: int, sample_s: float, report: Report) -> None:
     """Measure the convergence time and idle traffic of a real cluster of `nodes` nodes."""
     view = column(f"convergence, {nodes} nodes", "bare sockets", "ms")
-    chatter = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
-    report.measures += [view, chatter] if sys.platform == "linux" else [view]
-    view.baseline.append(await meet(nodes, NODES_PER_PROCESS) * 1e3)
-    async with herd(PROFILE) as of:
-        began = time.perf_counter()
+    traffic = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
+    report.measures += [view, traffic] if sys.platform == "linux" else [view]
+    view.baseline.append(await time_full_mesh(nodes, NODES_PER_PROCESS) * 1e3)
+    async with process_group(PROFILE) as group:
+        started_at = time.perf_counter()
         names = [f"node-{number}" for number in range(nodes)]
         for start in range(0, nodes, NODES_PER_PROCESS):
-            await of.start(names[start : start + NODES_PER_PROCESS])
-        await of.agree(nodes, heard=False)
-        view.subject.append((time.perf_counter() - began) * 1e3)
-        await of.agree(nodes)
-        chatter.subject.append((await watched(of.children, watched_s))[0])
-        chatter.baseline.append(beats_bytes_per_s(nodes, PROFILES[PROFILE]))
-        told = [await child.ask() for child in of.children]
-        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
+            await group.start(names[start : start + NODES_PER_PROCESS])
+        await group.wait_for_members(nodes, settle=False)
+        view.subject.append((time.perf_counter() - started_at) * 1e3)
+        await group.wait_for_members(nodes)
+        traffic.subject.append((await sample_idle_cost(group.children, sample_s))[0])
+        traffic.baseline.append(heartbeat_bytes_per_s(nodes, PROFILES[PROFILE]))
+        reply = [await child.ask() for child in group.children]
+        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(item["alive"]) for item in reply))
 
 
 def measure_simulated(nodes: int, report: Report) -> None:
     """Compare the convergence of `nodes` simulated nodes with that of three."""
     virtual = column(f"convergence, {nodes} simulated", "3 simulated", "virtual ms")
     report.measures.append(virtual)
-    virtual.subject.append(one_view(nodes, 0, PROFILE, report)[0])
-    virtual.baseline.append(one_view(3, 0, PROFILE, report)[0])
+    virtual.subject.append(simulate_convergence(nodes, 0, PROFILE, report)[0])
+    virtual.baseline.append(simulate_convergence(3, 0, PROFILE, report)[0])
 
 
 # --- measurements -----------------------------------------------------------------------------------------------------
@@ -136,8 +136,8 @@ async def measure_all(plan: Plan, quick: bool, parts: Sequence[str], simulated: 
     """Run the selected parts in order."""
     if "cpu" in parts:
         await measure_cpu(plan, report)
-    for nodes in CROWDS[quick] if "real" in parts else ():
-        await measure_crowd(nodes, WATCHED_S[quick], report)
+    for nodes in CLUSTER_SIZES[quick] if "real" in parts else ():
+        await measure_cluster(nodes, SAMPLE_S[quick], report)
     for nodes in simulated if "sim" in parts else ():
         measure_simulated(nodes, report)
 
@@ -145,18 +145,20 @@ async def measure_all(plan: Plan, quick: bool, parts: Sequence[str], simulated: 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument(
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument(
         "--nodes", action="append", type=int, help="simulated cluster size (repeatable); default 100, 200; quick 50"
     )
-    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
-    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a worker node")
-    args = made.parse_args(argv)
+    arg_parser.add_argument(
+        "--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all"
+    )
+    arg_parser.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a worker node")
+    args = arg_parser.parse_args(argv)
     logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Kills and busy loops are expected here.
     if args.child is not None:
-        asyncio.run(be(str(args.child)))
+        asyncio.run(run_child(str(args.child)))
         return 0
-    plan, parts = chosen(args), args.only or list(PARTS)
+    plan, parts = plan_from_args(args), args.only or list(PARTS)
     simulated: Sequence[int] = args.nodes or SIMULATED[args.quick]
     report = Report(
         "scale: the benefit and cost of more nodes", {**asdict(plan), "nodes": list(simulated), "only": parts}

@@ -29,71 +29,73 @@ from tests.chaos import spread
 from tests.chaos.herd import Failed
 from zhero.core.limits import PROFILES
 
-from .measure import Plan, Report, Wrong, chosen, column, parser, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
 
 PLAN = Plan(jobs=200_000, repeats=20, seconds=0)
 QUICK = Plan(jobs=3_000, repeats=1, seconds=0)
 """Here `jobs` applies to `once`. `drain` uses half as many, on ten processes (four with `--quick`)."""
 PARTS = ("shares", "periodic", "flood", "drain", "once", "all")
-LONE_ROUNDS = 5
-ALL_ROUNDS = 5
-ALL_PROMISED_S = 3.5
+PERIODIC_ROUNDS = 5
+BROADCAST_ROUNDS = 5
+BROADCAST_LIMIT_S = 3.5
 """Time limit for the broadcast: its child jobs take 1.5 s, and one event loop is blocked for 2 s."""
 
 
 async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str], report: Report) -> None:
     """Run the selected parts in order."""
 
-    def tell(name: str, against: str, unit: str, it: spread.Spread, ideal: float) -> None:
-        made = column(name, against, unit)
-        made.subject.extend(it.values)
-        made.baseline.extend([ideal] * len(it.values))
-        report.measures.append(made)
-        report.count(f"{name}: jobs that ran once", it.jobs, it.jobs)
-        report.count(f"{name}: within bounds", len(it.values), len(it.values) - it.beyond)
+    def add_row(name: str, against: str, unit: str, result: spread.Spread, ideal: float) -> None:
+        row = column(name, against, unit)
+        row.subject.extend(result.values)
+        row.baseline.extend([ideal] * len(result.values))
+        report.measures.append(row)
+        report.count(f"{name}: jobs that ran once", result.jobs, result.jobs)
+        report.count(f"{name}: within bounds", len(result.values), len(result.values) - result.beyond)
 
     async def measure(part: str) -> None:
         match part:
             case "shares":
                 for workers in ((8, 8, 8), (1, 2, 4)):
                     for full in (False, True):
-                        it = await spread.shares(plan.repeats, workers, full=full, profile=profile)
+                        result = await spread.shares(plan.repeats, workers, full=full, profile=profile)
                         load = "full" if full else "low"
-                        words = "/".join(map(str, workers))
-                        tell(f"least fair share, {words}, {load} load", "fair share", "ratio", it, 1)
+                        label = "/".join(map(str, workers))
+                        add_row(f"least fair share, {label}, {load} load", "fair share", "ratio", result, 1)
             case "periodic":
-                for _ in range(min(LONE_ROUNDS, plan.repeats)):
-                    it = await spread.lone_rounds(profile)
-                    tell("processes that ran an occurrence", "minimum", "processes", it, 2)
+                for _ in range(min(PERIODIC_ROUNDS, plan.repeats)):
+                    result = await spread.lone_rounds(profile)
+                    add_row("processes that ran an occurrence", "minimum", "processes", result, 2)
             case "flood":
-                it = await spread.flood(plan.repeats, profile=profile)
-                tell("urgent job during a flood", "limit", "s", it, spread.PROMPT_S)
+                result = await spread.flood(plan.repeats, profile=profile)
+                add_row("urgent job during a flood", "limit", "s", result, spread.PROMPT_S)
             case "drain":
-                it = await spread.drain(plan.jobs // 2, 3 if quick else 9, profile=profile)
-                tell("share after joins", "fair share", "ratio", it, 1)
+                result = await spread.drain(plan.jobs // 2, 3 if quick else 9, profile=profile)
+                add_row("share after joins", "fair share", "ratio", result, 1)
             case "once":
                 alone = await spread.come_and_go(max(1_000, plan.jobs // 10), nodes=1, profile=profile)
-                it = await spread.come_and_go(plan.jobs, profile=profile)
-                tell("once, joins and leaves", "single node", "us/job", it, alone.values[0])
+                result = await spread.come_and_go(plan.jobs, profile=profile)
+                add_row("once, joins and leaves", "single node", "us/job", result, alone.values[0])
             case _:
-                it = await spread.everywhere(min(ALL_ROUNDS, plan.repeats), profile)
-                tell("broadcast finished", "limit", "s", it, ALL_PROMISED_S)
+                result = await spread.everywhere(min(BROADCAST_ROUNDS, plan.repeats), profile)
+                add_row("broadcast finished", "limit", "s", result, BROADCAST_LIMIT_S)
 
     for part in parts:
         try:
             await measure(part)
         except Failed as error:
-            raise Wrong(f"{part}: {error}") from None
+            raise BenchmarkError(f"{part}: {error}") from None
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--profile", choices=PROFILES, default="lan", help="timing profile; default: lan")
-    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
-    args = made.parse_args(argv)
-    plan, parts = chosen(args), args.only or list(PARTS)
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--profile", choices=PROFILES, default="lan", help="timing profile; default: lan")
+    arg_parser.add_argument(
+        "--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all"
+    )
+    args = arg_parser.parse_args(argv)
+    plan, parts = plan_from_args(args), args.only or list(PARTS)
     options = {"repeats": plan.repeats, "jobs": plan.jobs, "profile": args.profile, "only": parts}
     report = Report("distribution: where jobs run, and how soon", options)
     return run(measure_all(plan, args.quick, args.profile, parts, report), report, args.json)

@@ -25,7 +25,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from .measure import Plan, Report, Wrong, chosen, column, parser, rounds, run
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 
 PLAN = Plan(jobs=1, repeats=31, seconds=60)
 QUICK = Plan(jobs=1, repeats=7, seconds=10)
@@ -75,7 +75,7 @@ os.write(1, b"!")
 """
 
 
-async def started(name: str, program: str, cache: Path, report: Report) -> Sequence[float]:
+async def time_startup(name: str, program: str, cache: Path, report: Report) -> Sequence[float]:
     """Run `program` in a new process and return the milliseconds until it writes its mark.
 
     Args:
@@ -87,19 +87,19 @@ async def started(name: str, program: str, cache: Path, report: Report) -> Seque
     environment = {**os.environ, "PYTHONPYCACHEPREFIX": str(cache), "PYTHONDONTWRITEBYTECODE": ""}
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         command = [sys.executable, "-c", program, folder]
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         with subprocess.Popen(command, stdout=subprocess.PIPE, bufsize=0, env=environment) as child:
             assert child.stdout is not None
             try:
                 select.select([child.stdout], [], [], CHILD_MAX_S)
-                taken_ms = (time.perf_counter() - began) * 1e3
+                elapsed_ms = (time.perf_counter() - started_at) * 1e3
                 written, _ = child.communicate(timeout=CHILD_MAX_S)
             finally:
                 child.kill()
     if child.returncode != 0:
-        raise Wrong(f"{name}: exit code {child.returncode}")
+        raise BenchmarkError(f"{name}: exit code {child.returncode}")
     report.count(name, 1, written.count(MARK))
-    return [taken_ms]
+    return [elapsed_ms]
 
 
 async def measure_all(plan: Plan, cache: Path, report: Report) -> None:
@@ -110,15 +110,15 @@ async def measure_all(plan: Plan, cache: Path, report: Report) -> None:
     ):
         measure = column(name, against, "ms")
         report.measures.append(measure)
-        subject = partial(started, name, program, cache, report)
-        await rounds(plan, [measure], subject, partial(started, against, bare, cache, report))
+        subject = partial(time_startup, name, program, cache, report)
+        await run_rounds(plan, [measure], subject, partial(time_startup, against, bare, cache, report))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    args = parser(__doc__, PLAN, QUICK).parse_args(argv)
-    plan = chosen(args)
+    args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
+    plan = plan_from_args(args)
     report = Report("startup: the time from process start to the first job", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as cache:
         return run(measure_all(plan, Path(cache), report), report, args.json)

@@ -33,7 +33,7 @@ import zhero
 
 from . import baseline, jobs
 from .jobs import TO, Marks
-from .measure import Measure, Plan, Report, Wrong, chosen, column, parser, rounds, run
+from .measure import BenchmarkError, Measure, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .processes import CHILD_MAX_S, Child, cpu_s, start, within
 
 PLAN = Plan(jobs=50_000, repeats=7, seconds=20)
@@ -47,9 +47,9 @@ BATCH = 1_000
 """Jobs in one `enqueue_many`."""
 WINDOW = 8
 """Maximum number of unfinished batches."""
-SINGLES_SHARE = 5
+SINGLES_DIVISOR = 5
 """Rows in which every enqueue waits for another process divide the number of jobs per round by this value."""
-LOOK_S = 0.002
+POLL_S = 0.002
 
 Fill = Callable[[int], Awaitable["zhero.Job[Any]"]]
 """A function that enqueues the given number of jobs and returns the last one."""
@@ -75,7 +75,7 @@ class Gate:
         self._opened.set()
 
 
-def made_node(name: str, folder: str, backups: int, gate: Gate, workers: int) -> zhero.Node:
+def make_node(name: str, folder: str, backups: int, gate: Gate, workers: int) -> zhero.Node:
     """Create a node of the benchmark cluster."""
     return zhero.Node(
         [jobs.on_loop, gate.task],
@@ -84,33 +84,33 @@ def made_node(name: str, folder: str, backups: int, gate: Gate, workers: int) ->
         runtime_dir=folder,
         backups=backups,
         workers=workers,
-        drain_timeout=jobs.PATIENCE_S,
+        drain_timeout=jobs.TIMEOUT_S,
     )
 
 
 # --- worker process ---------------------------------------------------------------------------------------------------
 
 
-async def be_worker(name: str, folder: str, backups: int) -> None:
+async def run_worker(name: str, folder: str, backups: int) -> None:
     """Run a node with workers and reply to each command on stdin."""
     logging.getLogger("zhero").setLevel(logging.ERROR)
-    loop, asked, gate = asyncio.get_running_loop(), asyncio.Queue[str](), Gate()
-    loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
-    async with made_node(name, folder, backups, gate, WORKERS):
-        Child.tell({})
-        while what := await asked.get():
+    loop, commands, gate = asyncio.get_running_loop(), asyncio.Queue[str](), Gate()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().strip()))
+    async with make_node(name, folder, backups, gate, WORKERS):
+        Child.send_reply({})
+        while what := await commands.get():
             if what == "close":
                 gate.close()
             elif what == "open":
                 gate.open()
-            said: dict[str, Any] = {"holding": gate.holding, "run": len(jobs.marks), "cpu_s": cpu_s()}
+            reply: dict[str, Any] = {"holding": gate.holding, "run": len(jobs.marks), "cpu_s": cpu_s()}
             if what == "marks":
-                said["marks"] = jobs.marks[:]
+                reply["marks"] = jobs.marks[:]
                 jobs.marks.clear()
-            Child.tell(said)
+            Child.send_reply(reply)
 
 
-class Here:
+class LocalWorker:
     """A stand-in for a worker process, used when the producer's node runs the jobs itself."""
 
     def __init__(self, gate: Gate) -> None:
@@ -122,21 +122,26 @@ class Here:
             self._gate.close()
         elif what == "open":
             self._gate.open()
-        said: dict[str, Any] = {"holding": self._gate.holding, "run": len(jobs.marks), "cpu_s": 0.0}
+        reply: dict[str, Any] = {"holding": self._gate.holding, "run": len(jobs.marks), "cpu_s": 0.0}
         if what == "marks":
-            said["marks"] = jobs.marks[:]
+            reply["marks"] = jobs.marks[:]
             jobs.marks.clear()
-        return said
+        return reply
 
 
 # --- the producer -------------------------------------------------------------------------------------------------
 
 
-class Line:
+class Pipeline:
     """A producer, its workers, and the baseline that they are compared with."""
 
     def __init__(
-        self, node: zhero.Node, gate: Gate, workers: Sequence[Child | Here], bare: baseline.Bare | None, cpu: bool
+        self,
+        node: zhero.Node,
+        gate: Gate,
+        workers: Sequence[Child | LocalWorker],
+        bare: baseline.BareProducer | None,
+        cpu: bool,
     ) -> None:
         self._node = node
         self._gate = gate
@@ -150,67 +155,67 @@ class Line:
         unit = "us of cpu/job" if self._cpu else "us/job"
 
         def row(what: str) -> Measure:
-            made = column(f"{name}: {what}", against, unit)
-            report.measures.append(made)
-            return made
+            measure = column(f"{name}: {what}", against, unit)
+            report.measures.append(measure)
+            return measure
 
-        singles = plan.jobs if self._bare is None else max(1, plan.jobs // SINGLES_SHARE)
-        bare = partial(self._in_bare, plan.jobs, report, against)
+        singles = plan.jobs if self._bare is None else max(1, plan.jobs // SINGLES_DIVISOR)
+        bare = partial(self._time_baseline, plan.jobs, report, against)
         for what, count, fill, wanted in (
             ("one by one", singles, self._one_by_one, 1),
             (f"{IN_FLIGHT} in flight", singles, self._concurrently, 1),
             ("enqueue_many", plan.jobs, self._many, 2),
         ):
-            rows = [row(it) for it in (what, "drain")[:wanted]]
+            rows = [row(item) for item in (what, "drain")[:wanted]]
             subject = partial(self._fill_then_run, count, fill, wanted, report, name)
-            await rounds(plan, rows, subject, partial(bare, wanted))
-        await rounds(plan, [row("sustained")], partial(self._sustained, plan.jobs, report, name), partial(bare, 1))
+            await run_rounds(plan, rows, subject, partial(bare, wanted))
+        await run_rounds(plan, [row("sustained")], partial(self._sustained, plan.jobs, report, name), partial(bare, 1))
 
     # --- one round ------------------------------------------------------------------------------------------------
 
     async def _clock(self) -> float:
         if not self._cpu:
             return time.perf_counter()
-        return cpu_s() + sum([float((await it.ask("cpu"))["cpu_s"]) for it in self._workers])
+        return cpu_s() + sum([float((await item.ask("cpu"))["cpu_s"]) for item in self._workers])
 
-    async def _in_bare(self, count: int, report: Report, name: str, wanted: int) -> list[float]:
+    async def _time_baseline(self, count: int, report: Report, name: str, wanted: int) -> list[float]:
         bare = self._bare
         if bare is None:
-            began = await self._clock()
+            started_at = await self._clock()
             await baseline.one_process(count)
-            taken = await self._clock() - began
-            Marks(report, name).take(count)
+            elapsed = await self._clock() - started_at
+            Marks(report, name).verify(count)
         else:
             before = cpu_s() + await bare.cpu_s() if self._cpu else time.perf_counter()
             await bare.move(count)
-            taken = (cpu_s() + await bare.cpu_s() if self._cpu else time.perf_counter()) - before
+            elapsed = (cpu_s() + await bare.cpu_s() if self._cpu else time.perf_counter()) - before
             report.count(name, count, len(set(await bare.marks()) & set(range(count))))
         await asyncio.sleep(0)
-        return [1e6 * taken / count] * wanted
+        return [1e6 * elapsed / count] * wanted
 
     async def _fill_then_run(self, count: int, fill: Fill, wanted: int, report: Report, name: str) -> list[float]:
         await self._hold()
-        began = await self._clock()
+        started_at = await self._clock()
         last = await fill(count)
         filled = await self._clock()
         for worker in self._workers:
             await worker.ask("open")
-        await self._all_run(last, count)
-        taken = [filled - began, await self._clock() - filled][:wanted]
-        await self._take(count, report, name)
-        return [1e6 * it / count for it in taken]
+        await self._wait_until_run(last, count)
+        elapsed = [filled - started_at, await self._clock() - filled][:wanted]
+        await self._verify_marks(count, report, name)
+        return [1e6 * item / count for item in elapsed]
 
     async def _sustained(self, count: int, report: Report, name: str) -> list[float]:
-        began = await self._clock()
+        started_at = await self._clock()
         window: list[zhero.Job[Any]] = []
         for first in range(0, count, BATCH):
             window.append((await self._enqueue(first, min(BATCH, count - first)))[-1])
             if len(window) >= WINDOW:
                 await within(window.pop(0).result(), "timed out waiting for a batch of jobs")
-        await self._all_run(window[-1], count)
-        taken = await self._clock() - began
-        await self._take(count, report, name)
-        return [1e6 * taken / count]
+        await self._wait_until_run(window[-1], count)
+        elapsed = await self._clock() - started_at
+        await self._verify_marks(count, report, name)
+        return [1e6 * elapsed / count]
 
     async def _hold(self) -> None:
         """Occupy every slot until the gate opens.
@@ -223,22 +228,22 @@ class Line:
         for _ in range(wanted):
             await self._node.enqueue(self._gate.task)
         until = time.monotonic() + CHILD_MAX_S
-        while (held := sum([(await it.ask("look"))["holding"] for it in self._workers])) < wanted:
+        while (held := sum([(await item.ask("look"))["holding"] for item in self._workers])) < wanted:
             if time.monotonic() > until:
-                raise Wrong(f"only {held} of {wanted} slots are occupied")
+                raise BenchmarkError(f"only {held} of {wanted} slots are occupied")
             await asyncio.sleep(0.05)
-            if sum([(await it.ask("look"))["holding"] for it in self._workers]) == held:
+            if sum([(await item.ask("look"))["holding"] for item in self._workers]) == held:
                 await self._node.enqueue(self._gate.task)
 
-    async def _all_run(self, last: zhero.Job[Any], count: int) -> None:
+    async def _wait_until_run(self, last: zhero.Job[Any], count: int) -> None:
         await within(last.result(), "timed out waiting for the last job")
         until = time.monotonic() + CHILD_MAX_S
-        while (found := sum([(await it.ask("look"))["run"] for it in self._workers])) < count:
+        while (found := sum([(await item.ask("look"))["run"] for item in self._workers])) < count:
             if time.monotonic() > until:
-                raise Wrong(f"{found} of {count} jobs have run")
-            await asyncio.sleep(LOOK_S)
+                raise BenchmarkError(f"{found} of {count} jobs have run")
+            await asyncio.sleep(POLL_S)
 
-    async def _take(self, count: int, report: Report, name: str) -> None:
+    async def _verify_marks(self, count: int, report: Report, name: str) -> None:
         found: list[int] = []
         for worker in self._workers:
             found += (await worker.ask("marks"))["marks"]
@@ -282,7 +287,7 @@ class Line:
 
 
 @contextlib.asynccontextmanager
-async def line(nodes: int, backups: int, cpu: bool) -> AsyncGenerator[Line]:
+async def open_pipeline(nodes: int, backups: int, cpu: bool) -> AsyncGenerator[Pipeline]:
     """Start a cluster of `nodes` processes, including this one, and yield its pipeline."""
     gate = Gate()
     async with contextlib.AsyncExitStack() as stack:
@@ -292,51 +297,51 @@ async def line(nodes: int, backups: int, cpu: bool) -> AsyncGenerator[Line]:
             options = ["--child", f"worker-{number}", "--folder", folder, "--backups", str(backups)]
             child = await start("bench.throughput", *options)
             stack.push_async_callback(child.end)
-            await within(child.hear(), "a worker did not start")
+            await within(child.receive(), "a worker did not start")
             children.append(child)
         bare = None
         if children:
-            bare = baseline.Bare()
+            bare = baseline.BareProducer()
             stack.push_async_callback(bare.close)
             await bare.open()
-        node = made_node("producer", folder, backups, gate, 0 if children else WORKERS)
+        node = make_node("producer", folder, backups, gate, 0 if children else WORKERS)
         await stack.enter_async_context(node)
         until = time.monotonic() + CHILD_MAX_S
-        while sum(it.standing == "alive" for it in node.members()) < nodes:
+        while sum(item.standing == "alive" for item in node.members()) < nodes:
             if time.monotonic() > until:
-                raise Wrong(f"{nodes} nodes did not form a cluster")
+                raise BenchmarkError(f"{nodes} nodes did not form a cluster")
             await asyncio.sleep(0.05)
         await asyncio.sleep(1)  # Let the replicas sync and the heartbeats announce free slots.
-        yield Line(node, gate, children or [Here(gate)], bare, cpu)
+        yield Pipeline(node, gate, children or [LocalWorker(gate)], bare, cpu)
 
 
 async def measure_all(plan: Plan, report: Report, nodes: Sequence[int], backups: Sequence[int], cpu: bool) -> None:
     """Measure each selected combination of nodes and backups."""
     for count in nodes:
-        for copies in backups if count > 1 else [0]:
-            name = "1 node" if count == 1 else f"{count} nodes, backups={copies}"
-            async with line(count, copies, cpu) as it:
-                await it.measure(name, plan, report)
+        for backup_count in backups if count > 1 else [0]:
+            name = "1 node" if count == 1 else f"{count} nodes, backups={backup_count}"
+            async with open_pipeline(count, backup_count, cpu) as pipeline:
+                await pipeline.measure(name, plan, report)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--cpu", action="store_true", help="measure CPU time of all processes; for a busy machine")
-    made.add_argument(
+    arg_parser = make_parser(__doc__, PLAN, QUICK)
+    arg_parser.add_argument("--cpu", action="store_true", help="measure CPU time of all processes; for a busy machine")
+    arg_parser.add_argument(
         "--nodes", type=int, action="append", choices=(1, 2, 3), help="cluster size (repeatable); default: all"
     )
-    made.add_argument(
+    arg_parser.add_argument(
         "--backups", type=int, action="append", choices=(0, 1, 2), help="backups (repeatable); default: 0 and 1"
     )
-    made.add_argument("--child", metavar="NAME", help="internal: run as a worker node with this name")
-    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
-    args = made.parse_args(argv)
+    arg_parser.add_argument("--child", metavar="NAME", help="internal: run as a worker node with this name")
+    arg_parser.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
+    args = arg_parser.parse_args(argv)
     if args.child is not None:
-        asyncio.run(be_worker(args.child, str(args.folder), args.backups[0]))
+        asyncio.run(run_worker(args.child, str(args.folder), args.backups[0]))
         return 0
-    plan = chosen(args)
+    plan = plan_from_args(args)
     nodes: list[int] = args.nodes or ([1, 2] if args.quick else [1, 2, 3])
     backups: list[int] = args.backups or ([1] if args.quick else [0, 1])
     options = {**asdict(plan), "workers": WORKERS, "in_flight": IN_FLIGHT, "batch": BATCH, "window": WINDOW}

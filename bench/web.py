@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from .measure import Measure, Plan, Report, Wrong, chosen, column, parser, percentile, run
+from .measure import BenchmarkError, Measure, Plan, Report, column, make_parser, percentile, plan_from_args, run
 from .processes import within
 
 PLAN = Plan(jobs=200, repeats=12, seconds=60)
@@ -34,11 +34,11 @@ QUICK = Plan(jobs=100, repeats=2, seconds=6)
 WORKERS = 3
 START_S = 60.0
 REQUEST_S = 30.0
-LOOK_S = 0.1
+POLL_S = 0.1
 ROOT = Path(__file__).parents[1]
 
 
-class Site:
+class WebServer:
     """The uvicorn server under test, with a minimal HTTP client."""
 
     def __init__(self, folder: Path) -> None:
@@ -47,23 +47,30 @@ class Site:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self._port: int = free.getsockname()[1]
 
-    async def __aenter__(self) -> Site:
+    async def __aenter__(self) -> WebServer:
         self.marks.touch()
         (self._folder / "zhero.toml").touch()
         (self._folder / "run").mkdir(mode=0o700)
-        own = {"PYTHONPATH": str(ROOT), "BENCH_MARKS": str(self.marks), "ZHERO_RUNTIME_DIR": str(self._folder / "run")}
+        variables = {
+            "PYTHONPATH": str(ROOT),
+            "BENCH_MARKS": str(self.marks),
+            "ZHERO_RUNTIME_DIR": str(self._folder / "run"),
+        }
         server = ("uvicorn", "--workers", str(WORKERS), "--port", str(self._port), "--log-level", "warning")
-        patient = ("--timeout-worker-healthcheck", str(round(START_S)))  # A new worker starts slowly on a busy machine.
+        healthcheck = (
+            "--timeout-worker-healthcheck",
+            str(round(START_S)),
+        )  # A new worker starts slowly on a busy machine.
         with (self._folder / "log").open("w") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", *server, *patient, "bench.web_app:app"),
+                *(sys.executable, "-m", *server, *healthcheck, "bench.web_app:app"),
                 cwd=self._folder,
-                env={**os.environ, **own},
+                env={**os.environ, **variables},
                 stdout=log,
                 stderr=log,
             )
         try:
-            await within(self._until_together(), "the workers did not form a cluster", START_S)
+            await within(self._wait_for_cluster(), "the workers did not form a cluster", START_S)
         except BaseException:
             await self.__aexit__()
             raise
@@ -95,119 +102,121 @@ class Site:
         answer: dict[str, int] = json.loads(body)
         return answer
 
-    async def seen(self) -> dict[int, int]:
+    async def member_counts(self) -> dict[int, int]:
         """Return the number of live members that each responding worker sees, by process id."""
-        told = [await self.ask("members") for _ in range(4 * WORKERS)]
-        return {it["pid"]: it["number"] for it in told}
+        replies = [await self.ask("members") for _ in range(4 * WORKERS)]
+        return {item["pid"]: item["number"] for item in replies}
 
     async def workers(self) -> set[int]:
         """Return the process ids of the responding workers if each sees a full cluster, or else an empty set."""
         try:
-            seen = await self.seen()
+            member_counts = await self.member_counts()
         except (OSError, ValueError):
             return set()
-        return set(seen) if set(seen.values()) == {WORKERS} else set()
+        return set(member_counts) if set(member_counts.values()) == {WORKERS} else set()
 
     @property
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The end of the server's log."""
         return (self._folder / "log").read_text(errors="replace")[-2000:]
 
-    async def _until_together(self) -> None:
+    async def _wait_for_cluster(self) -> None:
         while not await self.workers():
             if self._process.returncode is not None:
-                raise Wrong(f"the server exited: {self.last_words}")
-            await asyncio.sleep(LOOK_S)
+                raise BenchmarkError(f"the server exited: {self.log_tail}")
+            await asyncio.sleep(POLL_S)
 
 
 class Load:
     """A load generator that sends requests at a fixed rate without waiting for responses."""
 
-    def __init__(self, site: Site, per_second: int) -> None:
-        self._site = site
+    def __init__(self, web_server: WebServer, per_second: int) -> None:
+        self._site = web_server
         self._pause_s = 1 / per_second
-        self._asked = 0
+        self._request_count = 0
         self.accepted: set[int] = set()
         self.failed: list[str] = []
-        self._taken_ms: dict[str, list[float]] = {"enqueue": [], "plain": []}
+        self._latencies_ms: dict[str, list[float]] = {"enqueue": [], "plain": []}
 
-    async def go_on(self, seconds: float) -> list[float]:
+    async def run_for(self, seconds: float) -> list[float]:
         """Send requests for `seconds`. Return the median milliseconds with an enqueue and without one."""
-        self._taken_ms = {"enqueue": [], "plain": []}
+        self._latencies_ms = {"enqueue": [], "plain": []}
         next_s = time.perf_counter()
         until_s = next_s + seconds
         async with asyncio.TaskGroup() as users:
             while next_s < until_s:
                 await asyncio.sleep(max(0.0, next_s - time.perf_counter()))
-                users.create_task(self._request(("enqueue", "plain")[self._asked % 2], self._asked))
-                self._asked += 1
+                users.create_task(self._request(("enqueue", "plain")[self._request_count % 2], self._request_count))
+                self._request_count += 1
                 next_s += self._pause_s
-        if not all(self._taken_ms.values()):
-            raise Wrong(f"no request was answered: {self.failed[-1:]}")
-        return [percentile(taken, 0.5) for taken in self._taken_ms.values()]
+        if not all(self._latencies_ms.values()):
+            raise BenchmarkError(f"no request was answered: {self.failed[-1:]}")
+        return [percentile(elapsed, 0.5) for elapsed in self._latencies_ms.values()]
 
     async def _request(self, what: str, number: int) -> None:
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         try:
             async with asyncio.timeout(REQUEST_S):
                 await self._site.ask(f"{what}/{number}")
         except (OSError, ValueError) as error:
             self.failed.append(f"{type(error).__name__}: {error}")
             return
-        self._taken_ms[what].append((time.perf_counter() - began) * 1e3)
+        self._latencies_ms[what].append((time.perf_counter() - started_at) * 1e3)
         if what == "enqueue":
             self.accepted.add(number)
 
     @property
-    def asked(self) -> int:
+    def request_count(self) -> int:
         """The number of requests sent so far."""
-        return self._asked
+        return self._request_count
 
 
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
     """Run all rounds and reload the server halfway through."""
     measure: Measure = column("request, p50", "without a job", "ms")
     report.measures.append(measure)
-    async with Site(folder) as site:
-        load = Load(site, plan.jobs)
-        await load.go_on(plan.seconds / plan.repeats)  # Warm-up round.
-        before = await site.workers()
+    async with WebServer(folder) as web_server:
+        load = Load(web_server, plan.jobs)
+        await load.run_for(plan.seconds / plan.repeats)  # Warm-up round.
+        before = await web_server.workers()
         for number in range(plan.repeats):
             if number == plan.repeats // 2:
-                site.reload()
-            enqueues, others = await load.go_on(plan.seconds / plan.repeats)
+                web_server.reload()
+            enqueues, others = await load.run_for(plan.seconds / plan.repeats)
             measure.subject.append(enqueues)
             measure.baseline.append(others)
         try:
-            await within(_until_replaced(site, before), "the workers were not replaced", START_S)
-        except Wrong as error:
-            raise Wrong(f"{error}: before {before}, now {await site.seen()}\n{site.last_words}") from None
-        await within(_until_run(site, load), "accepted jobs have not run", START_S)
-    report.question += f"; {len(load.failed)} of {load.asked:,} requests got no answer"
-    for why in sorted(set(load.failed)):
-        report.question += f", {load.failed.count(why)} for {why}"
-    report.count("accepted jobs", len(load.accepted), len(load.accepted & set(_marks(site))))
+            await within(_until_replaced(web_server, before), "the workers were not replaced", START_S)
+        except BenchmarkError as error:
+            raise BenchmarkError(
+                f"{error}: before {before}, now {await web_server.member_counts()}\n{web_server.log_tail}"
+            ) from None
+        await within(_until_run(web_server, load), "accepted jobs have not run", START_S)
+    report.question += f"; {len(load.failed)} of {load.request_count:,} requests got no answer"
+    for reason in sorted(set(load.failed)):
+        report.question += f", {load.failed.count(reason)} for {reason}"
+    report.count("accepted jobs", len(load.accepted), len(load.accepted & set(_marks(web_server))))
 
 
-async def _until_replaced(site: Site, before: set[int]) -> None:
-    while not (now := await site.workers()) or now & before:
-        await asyncio.sleep(LOOK_S)
+async def _until_replaced(web_server: WebServer, before: set[int]) -> None:
+    while not (now := await web_server.workers()) or now & before:
+        await asyncio.sleep(POLL_S)
 
 
-async def _until_run(site: Site, load: Load) -> None:
-    while not load.accepted <= set(_marks(site)):
-        await asyncio.sleep(LOOK_S)
+async def _until_run(web_server: WebServer, load: Load) -> None:
+    while not load.accepted <= set(_marks(web_server)):
+        await asyncio.sleep(POLL_S)
 
 
-def _marks(site: Site) -> list[int]:
-    return [int(line) for line in site.marks.read_text().split()]
+def _marks(web_server: WebServer) -> list[int]:
+    return [int(line) for line in web_server.marks.read_text().split()]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    args = parser(__doc__, PLAN, QUICK).parse_args(argv)
-    plan = chosen(args)
+    args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
+    plan = plan_from_args(args)
     report = Report("web: requests with and without an enqueue, across a reload", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure_all(plan, Path(folder), report), report, args.json)

@@ -37,4 +37,4 @@ async def plain(number: int) -> dict[str, int]:
 @app.get("/members")
 async def members(node: Node) -> dict[str, int]:
     """Return this worker's process id and the number of live members that it sees."""
-    return {"number": sum(it.standing == "alive" for it in node.members()), "pid": os.getpid()}
+    return {"number": sum(member.standing == "alive" for member in node.members()), "pid": os.getpid()}

@@ -11,14 +11,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..measure import Plan, Report, Wrong, chosen, parser
+from ..measure import BenchmarkError, Plan, Report, make_parser, plan_from_args
 from . import __doc__ as question
-from .environments import ROOT, Unusable, prepared, versions
-from .kill import strike
-from .rows import Amounts, take
+from .environments import ROOT, PeerUnavailable, prepare_environment, versions
+from .kill import run_kill_trial
+from .rows import Amounts, measure_round
 from .stage import redis_program
 from .systems import NAMES, SYSTEMS, System
-from .tables import Results, as_json, measures, text
+from .tables import Results, as_json, format_results, measures
 
 PLAN = Plan(jobs=2_000, repeats=3, seconds=2)
 QUICK = Plan(jobs=200, repeats=1, seconds=0.4)
@@ -27,7 +27,7 @@ AMOUNTS = {False: (100, 0.05, 2.0), True: (20, 0.04, 1.0)}
 """By `--quick`: the number of jobs whose start is timed, the seconds between them, and the delay of delayed jobs."""
 KILL_JOBS = {False: 1_000, True: 400}
 KILL_LIMIT_S = {False: 90.0, True: 3.0}
-NOT_HERE = 3
+EXIT_UNAVAILABLE = 3
 """Exit code for a missing prerequisite. Nothing was measured, and zhero did not fail."""
 
 
@@ -40,16 +40,16 @@ async def measure_all(
         for number in range(plan.repeats):
             first = number * len(systems) // plan.repeats  # Start each round with a different system.
             for system in [*systems[first:], *systems[:first]]:
-                told(f"round {number + 1} of {plan.repeats}: {system.name}")
-                place = Path(folder, f"{number}-{system.name.replace(' ', '-')}")
-                place.mkdir(mode=0o700)
+                print_progress(f"round {number + 1} of {plan.repeats}: {system.name}")
+                directory = Path(folder, f"{number}-{system.name.replace(' ', '-')}")
+                directory.mkdir(mode=0o700)
                 turns = results.turns.setdefault(system.name, [])
                 try:
-                    turns.append(await take(system, pythons[system.name], place, amounts))
-                except Wrong as error:
+                    turns.append(await measure_round(system, pythons[system.name], directory, amounts))
+                except BenchmarkError as error:
                     results.fail(system.name, f"round {number + 1}: {error}")
                     turns.append(None)
-                shutil.rmtree(place)
+                shutil.rmtree(directory)
         if args.kill_limit:
             await kill_all(systems, pythons, args, Path(folder), results)
 
@@ -58,33 +58,33 @@ async def kill_all(
     systems: Sequence[System], pythons: dict[str, str], args: argparse.Namespace, folder: Path, results: Results
 ) -> None:
     """Run one kill trial per system. The trials run jobs one at a time, but wait for stranded jobs together."""
-    turn_of = asyncio.Lock()
+    work_lock = asyncio.Lock()
 
-    async def one(system: System) -> None:
-        place = folder / f"kill-{system.module}"
+    async def kill_one(system: System) -> None:
+        directory = folder / f"kill-{system.module}"
         try:
-            results.kills[system.name] = await strike(
-                system, pythons[system.name], place, KILL_JOBS[args.quick], args.kill_limit, turn_of
+            results.kills[system.name] = await run_kill_trial(
+                system, pythons[system.name], directory, KILL_JOBS[args.quick], args.kill_limit, work_lock
             )
-        except Wrong as error:
+        except BenchmarkError as error:
             results.fail(system.name, f"kill: {error}")
-        told(f"killed a worker of {system.name}")
+        print_progress(f"killed a worker of {system.name}")
 
-    await asyncio.gather(*(one(system) for system in systems if not (system.alone or system.journal)))
-
-
-def told(what: str) -> None:
-    print(what, file=sys.stderr, flush=True)
+    await asyncio.gather(*(kill_one(system) for system in systems if not (system.alone or system.journal)))
 
 
-def usable(systems: Sequence[System], root: Path, results: Results) -> tuple[list[System], dict[str, str]]:
+def print_progress(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
+
+
+def prepare_systems(systems: Sequence[System], root: Path, results: Results) -> tuple[list[System], dict[str, str]]:
     """Install the systems if needed. Return those that can run here, and their interpreters by name."""
     found: list[System] = []
     pythons: dict[str, str] = {}
     for system in systems:
         try:
-            pythons[system.name] = prepared(system, root)
-        except Unusable as error:
+            pythons[system.name] = prepare_environment(system, root)
+        except PeerUnavailable as error:
             results.fail(system.name, str(error))
             continue
         results.versions[system.name] = versions(system, pythons[system.name])
@@ -95,32 +95,39 @@ def usable(systems: Sequence[System], root: Path, results: Results) -> tuple[lis
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert question is not None
-    made = parser(question, PLAN, QUICK)
-    made.add_argument("--only", action="append", choices=NAMES, help="run only zhero and this system (repeatable)")
-    made.add_argument(
+    arg_parser = make_parser(question, PLAN, QUICK)
+    arg_parser.add_argument(
+        "--only", action="append", choices=NAMES, help="run only zhero and this system (repeatable)"
+    )
+    arg_parser.add_argument(
         "--kill-limit", type=float, help="seconds to wait for stranded jobs; 0 skips the kill; default 90, quick 3"
     )
-    made.add_argument("--environments", type=Path, default=ROOT, help="directory for the peers' environments")
-    made.add_argument("--prepare", action="store_true", help="install the peers and exit")
-    args = made.parse_args(argv)
+    arg_parser.add_argument("--environments", type=Path, default=ROOT, help="directory for the peers' environments")
+    arg_parser.add_argument("--prepare", action="store_true", help="install the peers and exit")
+    args = arg_parser.parse_args(argv)
     if args.kill_limit is None:
         args.kill_limit = KILL_LIMIT_S[args.quick]
-    plan = chosen(args)
-    wanted = [it for it in SYSTEMS if not args.only or it.name in (*args.only, SYSTEMS[0].name)]
+    plan = plan_from_args(args)
+    wanted = [candidate for candidate in SYSTEMS if not args.only or candidate.name in (*args.only, SYSTEMS[0].name)]
     report = Report(
         "peers: the same job on other task queues",
-        {"jobs": plan.jobs, "repeats": plan.repeats, "seconds": plan.seconds, "systems": [it.name for it in wanted]},
+        {
+            "jobs": plan.jobs,
+            "repeats": plan.repeats,
+            "seconds": plan.seconds,
+            "systems": [candidate.name for candidate in wanted],
+        },
     )
     results = Results(args.kill_limit)
     try:
-        if any(it.broker for it in wanted):
+        if any(candidate.broker for candidate in wanted):
             redis_program()
-    except Wrong as error:
+    except BenchmarkError as error:
         print(f"not measured: {error}", file=sys.stderr)
-        return NOT_HERE
-    systems, pythons = usable(wanted, args.environments, results)
+        return EXIT_UNAVAILABLE
+    systems, pythons = prepare_systems(wanted, args.environments, results)
     if args.prepare:
-        print(text(results, report))
+        print(format_results(results, report))
         return 0
     asyncio.run(measure_all(systems, pythons, plan, args, results))
     report.measures.extend(measures(results))
@@ -128,11 +135,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         for turn in results.turns.get(system.name, []) if not system.broker else ():
             for row, (expected, counted) in turn.counted.items() if turn else ():
                 report.count(f"{system.name}, {row}", expected, counted)
-    print(json.dumps(as_json(results, report), indent=2) if args.json else text(results, report))
-    own = [why for it in SYSTEMS if not it.broker for why in results.failed.get(it.name, [])]
-    for line in (*report.wrong, *own):
+    print(json.dumps(as_json(results, report), indent=2) if args.json else format_results(results, report))
+    zhero_failures = [
+        reason for candidate in SYSTEMS if not candidate.broker for reason in results.failed.get(candidate.name, [])
+    ]
+    for line in (*report.mismatches, *zhero_failures):
         print(f"failed: {line}", file=sys.stderr)
-    return 1 if report.wrong or own else 0
+    return 1 if report.mismatches or zhero_failures else 0
 
 
 if __name__ == "__main__":

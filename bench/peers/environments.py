@@ -25,7 +25,7 @@ _VERSIONS = (
 )
 
 
-class Unusable(Exception):
+class PeerUnavailable(Exception):
     """An error that explains why a peer cannot run on this machine."""
 
 
@@ -39,25 +39,25 @@ def pythons() -> Iterator[str]:
             yield str(path)
 
 
-def python_of(least: tuple[int, int]) -> str:
+def python_of(min_version: tuple[int, int]) -> str:
     """Return an interpreter of at least the given version.
 
     Raises:
         PeerUnavailable: No such interpreter is installed.
     """
     for candidate in pythons():
-        code = f"import sys; sys.exit(sys.version_info < {least!r})"
+        code = f"import sys; sys.exit(sys.version_info < {min_version!r})"
         # Run the candidate, because a version manager has shims even for versions that are not installed.
         try:
-            asked = subprocess.run([candidate, "-c", code], capture_output=True, timeout=60, check=False)
+            process = subprocess.run([candidate, "-c", code], capture_output=True, timeout=60, check=False)
         except OSError:
             continue
-        if asked.returncode == 0:
+        if process.returncode == 0:
             return candidate
-    raise Unusable(f"needs Python {least[0]}.{least[1]}, which is not installed")
+    raise PeerUnavailable(f"needs Python {min_version[0]}.{min_version[1]}, which is not installed")
 
 
-def prepared(system: System, root: Path) -> str:
+def prepare_environment(system: System, root: Path) -> str:
     """Return the interpreter of a system's environment, creating the environment if needed.
 
     Raises:
@@ -73,24 +73,24 @@ def prepared(system: System, root: Path) -> str:
     base = python_of(system.python)
     print(f"installing {system.name}", file=sys.stderr, flush=True)
     shutil.rmtree(folder, ignore_errors=True)
-    _told([base, "-m", "venv", str(folder)])
-    _told([str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *system.packages])
+    _run_install_step([base, "-m", "venv", str(folder)])
+    _run_install_step([str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *system.packages])
     ready.write_text(wanted)
     return str(python)
 
 
-def _told(command: list[str]) -> None:
+def _run_install_step(command: list[str]) -> None:
     try:
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_MAX_S, check=False)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_MAX_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise Unusable(f"installation failed: {error}") from error
-    if ended.returncode:
-        raise Unusable(f"installation failed: {last_line(ended.stderr)}")
+        raise PeerUnavailable(f"installation failed: {error}") from error
+    if process.returncode:
+        raise PeerUnavailable(f"installation failed: {last_line(process.stderr)}")
 
 
-def last_line(said: str) -> str:
+def last_line(output: str) -> str:
     """Return the last non-empty line of a program's output."""
-    lines = [line.strip() for line in said.splitlines() if line.strip()]
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
     return lines[-1] if lines else "no output"
 
 
@@ -100,8 +100,8 @@ def versions(system: System, python: str) -> str:
         # zhero runs from this source tree. The metadata of an editable install keeps the version that it had when it
         # was installed.
         return f"zhero {zhero.__version__}"
-    asked = subprocess.run([python, "-c", _VERSIONS], capture_output=True, text=True, timeout=60, check=False)
-    found: dict[str, str] = json.loads(asked.stdout or "{}")
+    process = subprocess.run([python, "-c", _VERSIONS], capture_output=True, text=True, timeout=60, check=False)
+    found: dict[str, str] = json.loads(process.stdout or "{}")
     names = [package.split("[")[0].lower() for package in system.packages]
     return ", ".join(f"{name} {found[name]}" for name in names if name in found)
 
@@ -111,5 +111,5 @@ def environment(**more: str) -> dict[str, str]:
 
     Bytecode caching is enabled, so that zhero is compiled only once. The peers were compiled at installation.
     """
-    ours = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "__PYVENV_LAUNCHER__", "PYTHONDONTWRITEBYTECODE")
-    return {**{name: value for name, value in os.environ.items() if name not in ours}, **more}
+    excluded = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "__PYVENV_LAUNCHER__", "PYTHONDONTWRITEBYTECODE")
+    return {**{name: value for name, value in os.environ.items() if name not in excluded}, **more}

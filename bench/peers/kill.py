@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..measure import Wrong
-from .rows import PATIENCE_S, WARM_UP
-from .stage import Mark, Stage, session_of
+from ..measure import BenchmarkError
+from .rows import TIMEOUT_S, WARM_UP
+from .stage import Deployment, Mark, session_of
 from .systems import System
 
 SLOTS = 4
@@ -48,7 +48,7 @@ class Outcome:
     stranded_s: float
 
 
-def judged(marks: Sequence[Mark], jobs: int, killed_at: float, victim: frozenset[int]) -> Outcome:
+def analyze_kill(marks: Sequence[Mark], jobs: int, killed_at: float, victim: frozenset[int]) -> Outcome:
     """Compute the outcome of a kill trial from its marks.
 
     Args:
@@ -57,34 +57,34 @@ def judged(marks: Sequence[Mark], jobs: int, killed_at: float, victim: frozenset
     starts = Counter(mark.number for mark in marks if not mark.end)
     ended = sorted((mark.at, mark.number) for mark in marks if mark.end)
     done = {number for _, number in ended}
-    cut = {mark.number for mark in marks if mark.process in victim and not mark.end}
-    cut -= {mark.number for mark in marks if mark.process in victim and mark.end}
-    spans = dict.fromkeys(cut, 0.0)
+    interrupted = {mark.number for mark in marks if mark.process in victim and not mark.end}
+    interrupted -= {mark.number for mark in marks if mark.process in victim and mark.end}
+    delays_s = dict.fromkeys(interrupted, 0.0)
     for mark in marks:
-        if mark.number in cut and mark.process not in victim and not mark.end:
-            spans[mark.number] = max(spans[mark.number], mark.at - killed_at)
+        if mark.number in interrupted and mark.process not in victim and not mark.end:
+            delays_s[mark.number] = max(delays_s[mark.number], mark.at - killed_at)
     quiet_from = killed_at
     first_end: dict[int, float] = {}
     for at, number in ended:
         first_end.setdefault(number, at)
     for at, number in sorted((at, number) for number, at in first_end.items()):
         if at > killed_at and at - quiet_from > QUIET_S:
-            spans.setdefault(number, at - killed_at)
+            delays_s.setdefault(number, at - killed_at)
         elif at > killed_at:
             quiet_from = at
     lost = set(range(jobs)) - done
     return Outcome(
         jobs,
-        len(cut),
+        len(interrupted),
         len(lost),
         sum(count > 1 for count in starts.values()),
-        len(spans.keys() | lost),
-        max(spans.values(), default=0.0),
+        len(delays_s.keys() | lost),
+        max(delays_s.values(), default=0.0),
     )
 
 
-async def strike(
-    system: System, python: str, folder: Path, jobs: int, limit_s: float, turn_of: asyncio.Lock
+async def run_kill_trial(
+    system: System, python: str, folder: Path, jobs: int, limit_s: float, work_lock: asyncio.Lock
 ) -> Outcome:
     """Kill a worker and return what happened to its jobs.
 
@@ -95,59 +95,61 @@ async def strike(
         BenchmarkError: The workers did not run jobs before the kill.
     """
     folder.mkdir(mode=0o700)
-    async with Stage(system, python, folder, slots=SLOTS, long=True) as stage:
-        async with turn_of:
-            killed_at, victim = await _until_killed(stage, jobs)
-            await _until_quiet(stage, jobs, killed_at, limit_s)
-        while not _all_ended(stage, jobs) and time.monotonic() < killed_at + limit_s:
+    async with Deployment(system, python, folder, slots=SLOTS, long=True) as deployment:
+        async with work_lock:
+            killed_at, victim = await _until_killed(deployment, jobs)
+            await _until_quiet(deployment, jobs, killed_at, limit_s)
+        while not _all_ended(deployment, jobs) and time.monotonic() < killed_at + limit_s:
             await asyncio.sleep(0.1)
-        return judged(stage.marks(), jobs, killed_at, victim)
+        return analyze_kill(deployment.marks(), jobs, killed_at, victim)
 
 
-async def _until_killed(stage: Stage, jobs: int) -> tuple[float, frozenset[int]]:
-    await stage.start_producer()
+async def _until_killed(deployment: Deployment, jobs: int) -> tuple[float, frozenset[int]]:
+    await deployment.start_producer()
     for _ in range(2):
-        await stage.start_worker()
-    await stage.order("meet", count=3)
-    await _both_run(stage)
-    stage.wipe()
-    ordered = asyncio.create_task(stage.order("work", first=0, count=jobs))
+        await deployment.start_worker()
+    await deployment.send_command("meet", count=3)
+    await _wait_for_both_workers(deployment)
+    deployment.clear_marks()
+    ordered = asyncio.create_task(deployment.send_command("work", first=0, count=jobs))
     try:
-        victim = stage.workers[0]
+        victim = deployment.workers[0]
         # Each job leaves two marks, so this waits for a third of the jobs.
-        if not await stage.reach(2 * jobs // 3, PATIENCE_S):
-            raise Wrong(f"{stage.system.name}: {stage.count()} marks of {jobs} jobs after {PATIENCE_S:g} s")
+        if not await deployment.wait_for_marks(2 * jobs // 3, TIMEOUT_S):
+            raise BenchmarkError(
+                f"{deployment.system.name}: {deployment.count()} marks of {jobs} jobs after {TIMEOUT_S:g} s"
+            )
         processes = frozenset(
-            process for process in {mark.process for mark in stage.marks()} if session_of(process) == victim.pid
+            process for process in {mark.process for mark in deployment.marks()} if session_of(process) == victim.pid
         )
         killed_at = time.monotonic()
-        await stage.kill(victim)
+        await deployment.kill(victim)
         await ordered
     finally:
         ordered.cancel()
     return killed_at, processes
 
 
-async def _both_run(stage: Stage) -> None:
+async def _wait_for_both_workers(deployment: Deployment) -> None:
     """Enqueue warm-up jobs until both workers have run some."""
-    until, first = time.monotonic() + PATIENCE_S, 0
+    until, first = time.monotonic() + TIMEOUT_S, 0
     while time.monotonic() < until:
-        await stage.order("work", first=first, count=WARM_UP)
+        await deployment.send_command("work", first=first, count=WARM_UP)
         first += WARM_UP
-        await stage.reach(2 * first, PATIENCE_S)
-        if len({session_of(mark.process) for mark in stage.marks()}) > 1:
+        await deployment.wait_for_marks(2 * first, TIMEOUT_S)
+        if len({session_of(mark.process) for mark in deployment.marks()}) > 1:
             return
-    raise Wrong(f"{stage.system.name}: only one of two workers runs jobs")
+    raise BenchmarkError(f"{deployment.system.name}: only one of two workers runs jobs")
 
 
-async def _until_quiet(stage: Stage, jobs: int, killed_at: float, limit_s: float) -> None:
+async def _until_quiet(deployment: Deployment, jobs: int, killed_at: float, limit_s: float) -> None:
     """Wait until all jobs have finished, no mark has appeared for `QUIET_S`, or the time limit has passed."""
-    count, since = stage.count(), time.monotonic()
-    while not _all_ended(stage, jobs) and time.monotonic() < min(since + QUIET_S, killed_at + limit_s):
+    count, since = deployment.count(), time.monotonic()
+    while not _all_ended(deployment, jobs) and time.monotonic() < min(since + QUIET_S, killed_at + limit_s):
         await asyncio.sleep(0.05)
-        if stage.count() != count:
-            count, since = stage.count(), time.monotonic()
+        if deployment.count() != count:
+            count, since = deployment.count(), time.monotonic()
 
 
-def _all_ended(stage: Stage, jobs: int) -> bool:
-    return len({mark.number for mark in stage.marks() if mark.end}) >= jobs
+def _all_ended(deployment: Deployment, jobs: int) -> bool:
+    return len({mark.number for mark in deployment.marks() if mark.end}) >= jobs

@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..measure import Wrong, percentile
-from .stage import Stage, resident_bytes
+from ..measure import BenchmarkError, percentile
+from .stage import Deployment, resident_bytes
 from .systems import System
 
 SUSTAINED, CLIENTS = "sustained", "500 clients"
@@ -43,10 +43,10 @@ UNITS = {
 }
 """The unit of each row."""
 CLIENT_COUNT = 500
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """Time to wait for the jobs of a row before it fails."""
 WARM_UP = 50
-LATE_LEAST_MS = 0.001
+LATE_MIN_MS = 0.001
 """Lower bound for lateness. Punctual and early jobs count as this value, because ratios need a positive number."""
 
 
@@ -70,7 +70,7 @@ class Amounts:
 
 
 @dataclass(slots=True)
-class Turn:
+class RoundResult:
     """The results of one round for one system.
 
     Attributes:
@@ -84,108 +84,120 @@ class Turn:
     early: int = 0
 
 
-async def take(system: System, python: str, folder: Path, amounts: Amounts) -> Turn:
+async def measure_round(system: System, python: str, folder: Path, amounts: Amounts) -> RoundResult:
     """Run one round for one system.
 
     Raises:
         BenchmarkError: The system did not run its jobs.
     """
-    turn = Turn()
+    result = RoundResult()
     (folder / "run").mkdir(mode=0o700)
     (folder / "memory").mkdir(mode=0o700)
-    async with Stage(system, python, folder / "run") as stage:
-        turn.figures[FIRST] = await first_job(stage)
-        await enqueued(stage, turn, "warm-up", WARM_UP, "many")
+    async with Deployment(system, python, folder / "run") as deployment:
+        result.figures[FIRST] = await first_job(deployment)
+        await time_per_job_us(deployment, result, "warm-up", WARM_UP, "many")
         count = max(WARM_UP, round(system.rate * amounts.seconds))
-        turn.figures[SUSTAINED] = await enqueued(stage, turn, SUSTAINED, count, "many")
+        result.figures[SUSTAINED] = await time_per_job_us(deployment, result, SUSTAINED, count, "many")
         count = max(CLIENT_COUNT, count // 2)
-        turn.figures[CLIENTS] = await enqueued(stage, turn, CLIENTS, count, "clients", clients=CLIENT_COUNT)
-        starts = await spans_ms(stage, turn, START_P50, amounts.starts, "paced", gap_s=amounts.gap_s)
-        late = await spans_ms(stage, turn, LATE_P50, amounts.later, "later", span_s=amounts.ahead_s)
-        turn.early = sum(span < 0 for span in late)
-        late = [max(span, LATE_LEAST_MS) for span in late]
+        result.figures[CLIENTS] = await time_per_job_us(
+            deployment, result, CLIENTS, count, "clients", clients=CLIENT_COUNT
+        )
+        starts = await start_delays_ms(deployment, result, START_P50, amounts.starts, "paced", gap_s=amounts.gap_s)
+        late = await start_delays_ms(deployment, result, LATE_P50, amounts.later, "later", span_s=amounts.ahead_s)
+        result.early = sum(span < 0 for span in late)
+        late = [max(span, LATE_MIN_MS) for span in late]
         for row, spans, share in (
             (START_P50, starts, 0.5),
             (START_P99, starts, 0.99),
             (LATE_P50, late, 0.5),
             (LATE_P99, late, 0.99),
         ):
-            turn.figures[row] = percentile(spans, share)
-    async with Stage(system, python, folder / "memory", slots=0, long=True) as stage:
+            result.figures[row] = percentile(spans, share)
+    async with Deployment(system, python, folder / "memory", slots=0, long=True) as deployment:
         jobs = max(1_000, round(system.rate * amounts.seconds))
         if not system.alone:
-            turn.figures[MEMORY] = await memory(stage, jobs)
-    return turn
+            result.figures[MEMORY] = await memory(deployment, jobs)
+    return result
 
 
-async def first_job(stage: Stage) -> float:
+async def first_job(deployment: Deployment) -> float:
     """Return the milliseconds from starting the worker (or the only process) until its first job starts."""
-    began = time.monotonic()
-    await stage.start_producer()
-    await stage.order("many", first=0, count=1)
-    if not stage.system.alone:
-        command = await asyncio.to_thread(stage.worker_command)
-        began = time.monotonic()
-        await stage.spawn_worker(command)
-    if not await stage.reach(1, PATIENCE_S):
-        raise Wrong(f"{stage.system.name}: no job has run after {PATIENCE_S:g} s: {stage.said()}")
-    taken_ms = (stage.marks()[0].at - began) * 1e3
-    await stage.start_beside()
-    return taken_ms
+    started_at = time.monotonic()
+    await deployment.start_producer()
+    await deployment.send_command("many", first=0, count=1)
+    if not deployment.system.alone:
+        command = await asyncio.to_thread(deployment.worker_command)
+        started_at = time.monotonic()
+        await deployment.spawn_worker(command)
+    if not await deployment.wait_for_marks(1, TIMEOUT_S):
+        raise BenchmarkError(
+            f"{deployment.system.name}: no job has run after {TIMEOUT_S:g} s: {deployment.last_log_line()}"
+        )
+    elapsed_ms = (deployment.marks()[0].at - started_at) * 1e3
+    await deployment.start_auxiliary()
+    return elapsed_ms
 
 
-async def enqueued(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: int) -> float:
+async def time_per_job_us(
+    deployment: Deployment, result: RoundResult, row: str, count: int, command: str, **arguments: int
+) -> float:
     """Return the microseconds per job, from the first enqueue call until the last job starts."""
-    answer = await ran(stage, turn, row, count, do, **what)
-    began: float = answer["began"]
-    return (max(mark.at for mark in stage.marks()) - began) / count * 1e6
+    answer = await run_jobs(deployment, result, row, count, command, **arguments)
+    started_at: float = answer["began"]
+    return (max(mark.at for mark in deployment.marks()) - started_at) / count * 1e6
 
 
-async def spans_ms(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> Sequence[float]:
+async def start_delays_ms(
+    deployment: Deployment, result: RoundResult, row: str, count: int, command: str, **arguments: float
+) -> Sequence[float]:
     """Return the milliseconds from each job's enqueue time or due time until its start.
 
     Raises:
         BenchmarkError: A job from an earlier row ran.
     """
-    answer = await ran(stage, turn, row, count, do, **what)
-    marks = stage.marks()
+    answer = await run_jobs(deployment, result, row, count, command, **arguments)
+    marks = deployment.marks()
     if any(mark.number >= count for mark in marks):
-        raise Wrong(f"{stage.system.name}, {row}: a job from the previous row ran late or twice")
+        raise BenchmarkError(f"{deployment.system.name}, {row}: a job from the previous row ran late or twice")
     return [(mark.at - answer["at"][mark.number]) * 1e3 for mark in marks]
 
 
-async def ran(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> dict[str, Any]:
+async def run_jobs(
+    deployment: Deployment, result: RoundResult, row: str, count: int, command: str, **arguments: float
+) -> dict[str, Any]:
     """Send an enqueue command, wait until all its jobs have run, and return the producer's reply.
 
     Raises:
         BenchmarkError: Some jobs had not run after `TIMEOUT_S`.
     """
-    stage.wipe()
-    answer = await stage.order(do, first=0, count=count, **what)
-    whole = await stage.reach(count, PATIENCE_S)
-    turn.counted[row] = (count, stage.count())
-    if not whole:
-        raise Wrong(f"{stage.system.name}, {row}: {stage.count()} of {count} jobs have run after {PATIENCE_S:g} s")
+    deployment.clear_marks()
+    answer = await deployment.send_command(command, first=0, count=count, **arguments)
+    complete = await deployment.wait_for_marks(count, TIMEOUT_S)
+    result.counted[row] = (count, deployment.count())
+    if not complete:
+        raise BenchmarkError(
+            f"{deployment.system.name}, {row}: {deployment.count()} of {count} jobs have run after {TIMEOUT_S:g} s"
+        )
     return answer
 
 
-async def memory(stage: Stage, jobs: int) -> float:
+async def memory(deployment: Deployment, jobs: int) -> float:
     """Return the bytes that one copy of a queued job uses."""
-    await stage.start_producer()
-    if not stage.system.broker:
-        await stage.start_worker()
-        await stage.order("meet", count=2)
-    await stage.order("many", first=0, count=WARM_UP)
-    before = await held_bytes(stage)
-    await stage.order("many", first=0, count=jobs)
-    copies = 1 if stage.system.broker else 2
-    return (await held_bytes(stage) - before) / jobs / copies
+    await deployment.start_producer()
+    if not deployment.system.broker:
+        await deployment.start_worker()
+        await deployment.send_command("meet", count=2)
+    await deployment.send_command("many", first=0, count=WARM_UP)
+    before = await held_bytes(deployment)
+    await deployment.send_command("many", first=0, count=jobs)
+    copies = 1 if deployment.system.broker else 2
+    return (await held_bytes(deployment) - before) / jobs / copies
 
 
-async def held_bytes(stage: Stage) -> int:
+async def held_bytes(deployment: Deployment) -> int:
     """Return the memory used by Redis, or by all zhero processes together."""
-    if stage.system.broker:
-        return await stage.redis_bytes()
-    assert stage.producer is not None
+    if deployment.system.broker:
+        return await deployment.redis_bytes()
+    assert deployment.producer is not None
     assert sys.platform != "win32"
-    return sum(resident_bytes(child.pid) for child in (stage.producer, *stage.workers))
+    return sum(resident_bytes(child.pid) for child in (deployment.producer, *deployment.workers))

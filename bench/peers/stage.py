@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..measure import Wrong
+from ..measure import BenchmarkError
 from .adapters.common import MARK
 from .environments import environment, last_line
 from .systems import System
@@ -34,7 +34,7 @@ NO_REDIS = (
     "brew install redis). The benchmark starts and stops its own server on loopback, so no service has to run."
 )
 
-_SOME_REDIS = "redis://127.0.0.1:1/0"
+_REDIS_PLACEHOLDER = "redis://127.0.0.1:1/0"
 _commands: dict[tuple[str, str, str, str], list[str]] = {}
 """Cached command lines by (module, command name, slots, long jobs), with a placeholder for the Redis URL."""
 
@@ -49,12 +49,12 @@ class Mark:
     end: bool
 
 
-def marks_of(read: bytes) -> list[Mark]:
+def parse_marks(read: bytes) -> list[Mark]:
     """Parse the contents of a marks file, ignoring an incomplete last mark."""
-    whole = len(read) - len(read) % MARK.size
+    complete_bytes = len(read) - len(read) % MARK.size
     return [
         Mark(-number - 1 if number < 0 else number, process, at, number < 0)
-        for number, process, at in MARK.iter_unpack(read[:whole])
+        for number, process, at in MARK.iter_unpack(read[:complete_bytes])
     ]
 
 
@@ -66,7 +66,7 @@ def redis_program() -> str:
     """
     found = shutil.which("redis-server") or shutil.which("valkey-server")
     if found is None:
-        raise Wrong(NO_REDIS)
+        raise BenchmarkError(NO_REDIS)
     return found
 
 
@@ -76,18 +76,18 @@ def used_memory(info: str) -> int:
         name, _, value = line.partition(":")
         if name == "used_memory":
             return int(value)
-    raise Wrong("the Redis INFO reply has no used_memory field")
+    raise BenchmarkError("the Redis INFO reply has no used_memory field")
 
 
 def resident_bytes(process: int) -> int:
     """Return the resident memory of the process with the given id."""
     if sys.platform == "linux":
         return int(Path(f"/proc/{process}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    asked = subprocess.run(["ps", "-o", "rss=", "-p", str(process)], capture_output=True, text=True, check=True)
-    return int(asked.stdout) * 1024
+    completed = subprocess.run(["ps", "-o", "rss=", "-p", str(process)], capture_output=True, text=True, check=True)
+    return int(completed.stdout) * 1024
 
 
-class Stage:
+class Deployment:
     """A running instance of one system.
 
     Args:
@@ -121,7 +121,7 @@ class Stage:
             PYTHONPATH=os.pathsep.join([str(ADAPTERS), *([] if system.packages else [str(ROOT)])]),
         )
 
-    async def __aenter__(self) -> Stage:
+    async def __aenter__(self) -> Deployment:
         try:
             if self.system.broker:
                 await self._start_redis()
@@ -137,7 +137,7 @@ class Stage:
 
     async def start_producer(self) -> None:
         """Start the process that enqueues jobs."""
-        self.producer = await self._spawn(["producer.py", self.system.module], told=True)
+        self.producer = await self._spawn(["producer.py", self.system.module], piped=True)
 
     async def start_worker(self) -> asyncio.subprocess.Process:
         """Start another worker."""
@@ -149,7 +149,7 @@ class Stage:
         self.workers.append(worker)
         return worker
 
-    async def start_beside(self) -> None:
+    async def start_auxiliary(self) -> None:
         """Start the system's auxiliary process, such as a scheduler, if it has one."""
         if command := await asyncio.to_thread(self._command, "AUXILIARY"):
             await self._spawn(command)
@@ -162,34 +162,34 @@ class Stage:
         key = (self.system.module, name, self._environment["BENCH_SLOTS"], self._environment["BENCH_LONG"])
         if key not in _commands:
             code = f"import json, {self.system.module} as m; print(json.dumps(getattr(m, {name!r}, [])))"
-            asked = subprocess.run(
+            completed = subprocess.run(
                 [self._python, "-c", code],
-                env={**self._environment, "BENCH_REDIS": _SOME_REDIS},
+                env={**self._environment, "BENCH_REDIS": _REDIS_PLACEHOLDER},
                 cwd=ADAPTERS,
                 capture_output=True,
                 text=True,
                 timeout=START_MAX_S,
                 check=False,
             )
-            if asked.returncode:
-                raise Wrong(f"{self.system.name}: {last_line(asked.stderr)}")
-            _commands[key] = json.loads(asked.stdout)
-        return [word.replace(_SOME_REDIS, self._environment.get("BENCH_REDIS", "")) for word in _commands[key]]
+            if completed.returncode:
+                raise BenchmarkError(f"{self.system.name}: {last_line(completed.stderr)}")
+            _commands[key] = json.loads(completed.stdout)
+        return [word.replace(_REDIS_PLACEHOLDER, self._environment.get("BENCH_REDIS", "")) for word in _commands[key]]
 
-    async def _spawn(self, arguments: list[str], told: bool = False) -> asyncio.subprocess.Process:
-        made = await asyncio.create_subprocess_exec(
+    async def _spawn(self, arguments: list[str], piped: bool = False) -> asyncio.subprocess.Process:
+        process = await asyncio.create_subprocess_exec(
             self._python,
             *arguments,
-            stdin=asyncio.subprocess.PIPE if told else asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE if told else self._log,
-            stderr=self._producer_log if told else self._log,
+            stdin=asyncio.subprocess.PIPE if piped else asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE if piped else self._log,
+            stderr=self._producer_log if piped else self._log,
             cwd=ADAPTERS,
             env=self._environment,
             start_new_session=True,
             limit=1 << 24,
         )
-        self._sessions.append(made)
-        return made
+        self._sessions.append(process)
+        return process
 
     async def kill(self, child: asyncio.subprocess.Process) -> None:
         """Kill all processes in the child's session at once."""
@@ -213,7 +213,7 @@ class Stage:
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
-    async def order(self, do: str, **what: Any) -> dict[str, Any]:
+    async def send_command(self, do: str, **arguments: Any) -> dict[str, Any]:
         """Send a command to the producer and return its reply.
 
         Raises:
@@ -222,19 +222,19 @@ class Stage:
         assert self.producer is not None
         assert self.producer.stdin is not None
         assert self.producer.stdout is not None
-        self.producer.stdin.write(json.dumps({"do": do, **what}).encode() + b"\n")
+        self.producer.stdin.write(json.dumps({"do": do, **arguments}).encode() + b"\n")
         try:
             async with asyncio.timeout(ANSWER_MAX_S):
                 line = await self.producer.stdout.readline()
         except TimeoutError:
-            raise Wrong(f"{self.system.name}: {do} took longer than {ANSWER_MAX_S:g} s") from None
+            raise BenchmarkError(f"{self.system.name}: {do} took longer than {ANSWER_MAX_S:g} s") from None
         if not line:
-            words = last_line((self._folder / "producer.log").read_text(errors="replace"))
-            raise Wrong(f"{self.system.name}: the producer exited: {words}")
+            last_error = last_line((self._folder / "producer.log").read_text(errors="replace"))
+            raise BenchmarkError(f"{self.system.name}: the producer exited: {last_error}")
         answer: dict[str, Any] = json.loads(line)
         return answer
 
-    def said(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line that the workers or Redis logged."""
         return last_line((self._folder / "log").read_text(errors="replace"))
 
@@ -246,13 +246,13 @@ class Stage:
 
     def marks(self) -> list[Mark]:
         """Return all marks so far."""
-        return marks_of(self.marks_file.read_bytes())
+        return parse_marks(self.marks_file.read_bytes())
 
-    def wipe(self) -> None:
+    def clear_marks(self) -> None:
         """Delete all marks. Call this only while no job is running."""
         os.truncate(self.marks_file, 0)
 
-    async def reach(self, count: int, within_s: float) -> bool:
+    async def wait_for_marks(self, count: int, within_s: float) -> bool:
         """Wait for `count` marks and return whether they appeared within `within_s` seconds."""
         until = time.monotonic() + within_s
         while self.count() < count:
@@ -278,18 +278,18 @@ class Stage:
         until = time.monotonic() + START_MAX_S
         while True:
             try:
-                await self._asked("PING")
+                await self._redis_command("PING")
                 return
             except OSError:
                 if self._redis.returncode is not None or time.monotonic() > until:
-                    raise Wrong(f"redis-server did not start: {self.said()}") from None
+                    raise BenchmarkError(f"redis-server did not start: {self.last_log_line()}") from None
                 await asyncio.sleep(0.01)
 
     async def redis_bytes(self) -> int:
         """Return the memory that Redis uses."""
-        return used_memory(await self._asked("INFO memory"))
+        return used_memory(await self._redis_command("INFO memory"))
 
-    async def _asked(self, command: str) -> str:
+    async def _redis_command(self, command: str) -> str:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
         try:
             writer.write(command.encode() + b"\r\n")
@@ -301,9 +301,9 @@ class Stage:
 
 def free_port() -> int:
     """Return a loopback port that is currently free."""
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        port: int = one.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        port: int = sock.getsockname()[1]
         return port
 
 

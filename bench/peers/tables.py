@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from ..measure import Measure, Report, Spread, machine_line, ratios, short
+from ..measure import Measure, Report, Summary, format_number, machine_line, ratios
 from .kill import Outcome
-from .rows import CLIENTS, FIRST, LATE_P50, LATE_P99, MEMORY, START_P50, START_P99, SUSTAINED, UNITS, Turn
+from .rows import CLIENTS, FIRST, LATE_P50, LATE_P99, MEMORY, START_P50, START_P99, SUSTAINED, UNITS, RoundResult
 from .systems import BASELINE, SYSTEMS, System
 
 RATES = (SUSTAINED, CLIENTS)
@@ -51,9 +51,9 @@ _SPEED = (
 )
 
 
-def _with_journal(it: Goal) -> Goal:
-    goal, miss = JOURNAL_SHARE * it.goal, JOURNAL_SHARE * (it.miss or 0)
-    return Goal(f"{it.question}, journal", it.row, f"{it.subject} journal", goal, miss, acks=it.acks)
+def _with_journal(item: Goal) -> Goal:
+    goal, miss = JOURNAL_SHARE * item.goal, JOURNAL_SHARE * (item.miss or 0)
+    return Goal(f"{item.question}, journal", item.row, f"{item.subject} journal", goal, miss, acks=item.acks)
 
 
 GOALS = (
@@ -78,13 +78,13 @@ class Results:
     """
 
     kill_limit_s: float
-    turns: dict[str, list[Turn | None]] = field(default_factory=dict[str, list[Turn | None]])
+    turns: dict[str, list[RoundResult | None]] = field(default_factory=dict[str, list[RoundResult | None]])
     kills: dict[str, Outcome] = field(default_factory=dict[str, Outcome])
     versions: dict[str, str] = field(default_factory=dict[str, str])
     failed: dict[str, list[str]] = field(default_factory=dict[str, "list[str]"])
 
-    def fail(self, system: str, why: str) -> None:
-        self.failed.setdefault(system, []).append(why)
+    def fail(self, system: str, reason: str) -> None:
+        self.failed.setdefault(system, []).append(reason)
 
     def costs(self, system: str, row: str) -> list[float | None]:
         """Return the cost in each round, or None for a round without a value."""
@@ -93,16 +93,22 @@ class Results:
     def pairs(self, row: str, one: str, other: str) -> tuple[list[float], list[float]]:
         """Return the costs of two systems for the rounds in which both have a value."""
         both = zip(self.costs(one, row), self.costs(other, row), strict=False)
-        kept = [(mine, its) for mine, its in both if mine is not None and its is not None]
-        return [mine for mine, _ in kept], [its for _, its in kept]
+        pairs = [
+            (subject_cost, peer_cost)
+            for subject_cost, peer_cost in both
+            if subject_cost is not None and peer_cost is not None
+        ]
+        return [subject_cost for subject_cost, _ in pairs], [peer_cost for _, peer_cost in pairs]
 
     def known(self, system: str, row: str) -> list[float]:
         return [cost for cost in self.costs(system, row) if cost is not None]
 
     def best(self, row: str, acks: bool) -> str | None:
         """Return the name of the peer with the lowest median cost."""
-        peers = [it.name for it in SYSTEMS if it.broker and (it.acks or not acks) and self.known(it.name, row)]
-        return min(peers, key=lambda name: Spread.of(self.known(name, row)).median, default=None)
+        peers = [
+            item.name for item in SYSTEMS if item.broker and (item.acks or not acks) and self.known(item.name, row)
+        ]
+        return min(peers, key=lambda name: Summary.of(self.known(name, row)).median, default=None)
 
 
 def measures(results: Results) -> list[Measure]:
@@ -110,32 +116,32 @@ def measures(results: Results) -> list[Measure]:
     found: list[Measure] = []
     for row, unit in UNITS.items():
         for system in SYSTEMS:
-            mine, its = results.pairs(row, BASELINE, system.name)
-            if system.name != BASELINE and mine:
-                found.append(Measure(row, system.name, unit, mine, its))
+            subject_cost, peer_cost = results.pairs(row, BASELINE, system.name)
+            if system.name != BASELINE and subject_cost:
+                found.append(Measure(row, system.name, unit, subject_cost, peer_cost))
     return found
 
 
-def reached(results: Results, goal: Goal) -> dict[str, Any] | None:
+def evaluate_goal(results: Results, goal: Goal) -> dict[str, Any] | None:
     """Return the evaluation of a goal, or None if the measurements that it needs are missing."""
     best = results.best(goal.row, goal.acks)
     own = results.known(goal.subject, goal.row)
     if not own or (best is None and (goal.times or goal.miss is None)):
         return None
-    mine, its = ([], []) if best is None else results.pairs(goal.row, goal.subject, best)
-    if best is not None and not mine:
+    subject_cost, peer_cost = ([], []) if best is None else results.pairs(goal.row, goal.subject, best)
+    if best is not None and not subject_cost:
         return None
-    theirs = Spread.of(its).median if its else None
-    spread = Spread.of(ratios(its, mine) if goal.times else own)
-    miss = goal.miss if goal.miss is not None else theirs
+    peer_median = Summary.of(peer_cost).median if peer_cost else None
+    spread = Summary.of(ratios(peer_cost, subject_cost) if goal.times else own)
+    miss = goal.miss if goal.miss is not None else peer_median
     assert miss is not None
     good = spread.median >= goal.goal if goal.times else spread.median <= goal.goal
     enough = spread.median >= miss if goal.times else spread.median <= miss
     return {
         "question": goal.question,
-        "zhero": Spread.of(own).median,
+        "zhero": Summary.of(own).median,
         "best_peer": best,
-        "best_peers": theirs,
+        "best_peers": peer_median,
         "unit": UNITS[goal.row],
         "got": asdict(spread),
         "goal": goal.goal,
@@ -150,36 +156,36 @@ def as_json(results: Results, report: Report) -> dict[str, Any]:
     return {
         **report.as_json(),
         "systems": {
-            it.name: {"versions": results.versions[it.name], "held": it.held, "acknowledged": it.acknowledged}
-            for it in SYSTEMS
-            if it.name in results.versions
+            item.name: {"versions": results.versions[item.name], "held": item.held, "acknowledged": item.acknowledged}
+            for item in SYSTEMS
+            if item.name in results.versions
         },
         "early": {name: sum(turn.early for turn in turns if turn) for name, turns in results.turns.items()},
         "kills": {name: asdict(outcome) for name, outcome in results.kills.items()},
         "kill_limit_s": results.kill_limit_s,
-        "goals": [told for goal in GOALS if (told := reached(results, goal))],
+        "goals": [outcome for goal in GOALS if (outcome := evaluate_goal(results, goal))],
         "failed": results.failed,
     }
 
 
-def text(results: Results, report: Report) -> str:
+def format_results(results: Results, report: Report) -> str:
     """Format the results as text tables."""
-    shown = [it for it in SYSTEMS if it.name in results.versions]
-    parts = [f"{report.question}\n{machine_line(report.machine)}", _promises(shown, results)]
+    shown = [item for item in SYSTEMS if item.name in results.versions]
+    parts = [f"{report.question}\n{machine_line(report.machine)}", _guarantees(shown, results)]
     parts += [part for row in UNITS if (part := _row(row, shown, results))]
     if results.kills:
         parts.append(_kills(shown, results))
-    goals = [told for goal in GOALS if (told := reached(results, goal))]
+    goals = [outcome for goal in GOALS if (outcome := evaluate_goal(results, goal))]
     if goals:
         parts.append(_goals(goals))
-    parts += [f"{name}: {why}" for name, said in results.failed.items() for why in said]
+    parts += [f"{name}: {reason}" for name, reasons in results.failed.items() for reason in reasons]
     return "\n\n".join(parts)
 
 
-def _promises(shown: Sequence[System], results: Results) -> str:
+def _guarantees(shown: Sequence[System], results: Results) -> str:
     rows = [["system", "versions", "a job is held in", "acknowledged"]]
-    rows += [[it.name, results.versions[it.name], it.held, it.acknowledged] for it in shown]
-    return aligned(rows, 4) + "\nRedis runs without persistence here: its jobs are lost if it stops."
+    rows += [[item.name, results.versions[item.name], item.held, item.acknowledged] for item in shown]
+    return format_table(rows, 4) + "\nRedis runs without persistence here: its jobs are lost if it stops."
 
 
 def _row(row: str, shown: Sequence[System], results: Results) -> str | None:
@@ -189,59 +195,63 @@ def _row(row: str, shown: Sequence[System], results: Results) -> str | None:
         known = results.known(system.name, row)
         if not known:
             continue
-        spread = Spread.of([1e6 / cost for cost in known] if row in RATES else known)
-        line = [system.name, short(spread.median), f"{short(spread.min)}..{short(spread.max)}"]
-        mine, its = results.pairs(row, BASELINE, system.name)
-        if system.name != BASELINE and mine:
-            times = Spread.of(ratios(its, mine))
-            line += [f"{short(times.median)}x", f"{short(times.min)}..{short(times.max)}"]
+        spread = Summary.of([1e6 / cost for cost in known] if row in RATES else known)
+        line = [system.name, format_number(spread.median), f"{format_number(spread.min)}..{format_number(spread.max)}"]
+        subject_cost, peer_cost = results.pairs(row, BASELINE, system.name)
+        if system.name != BASELINE and subject_cost:
+            times = Summary.of(ratios(peer_cost, subject_cost))
+            line += [f"{format_number(times.median)}x", f"{format_number(times.min)}..{format_number(times.max)}"]
         else:
             line += ["", ""]
         early = sum(turn.early for turn in results.turns[system.name] if turn)
         if row == LATE_P50 and early:
             line[-1] += f"  {early:,} jobs started early"
         rows.append(line)
-    return aligned(rows, 1) if len(rows) > 1 else None
+    return format_table(rows, 1) if len(rows) > 1 else None
 
 
 def _kills(shown: Sequence[System], results: Results) -> str:
     rows = [["one of two workers killed", "jobs", "was running", "lost", "run twice", "stranded", "longest delay, s"]]
     for system in shown:
-        if it := results.kills.get(system.name):
-            waited = f"over {results.kill_limit_s:g}" if it.lost else short(it.stranded_s)
-            cells = (it.jobs, it.running, it.lost, it.again, it.stranded)
-            rows.append([system.name, *(f"{cell:,}" for cell in cells), waited if it.stranded else "-"])
-    return aligned(rows, 1) + f"\nLost: not finished {results.kill_limit_s:g} s after the kill."
+        if item := results.kills.get(system.name):
+            waited = f"over {results.kill_limit_s:g}" if item.lost else format_number(item.stranded_s)
+            cells = (item.jobs, item.running, item.lost, item.again, item.stranded)
+            rows.append([system.name, *(f"{cell:,}" for cell in cells), waited if item.stranded else "-"])
+    return format_table(rows, 1) + f"\nLost: not finished {results.kill_limit_s:g} s after the kill."
 
 
 def _goals(goals: Sequence[dict[str, Any]]) -> str:
     rows = [["goal", "target", "miss threshold", "measured", "min..max", "result", "zhero", "best peer"]]
-    for told in goals:
-        mark, got = "x" if told["times"] else "", told["got"]
-        peer = f"{told['best_peer']} {short(told['best_peers'])} {told['unit']}" if told["best_peer"] else ""
+    for outcome in goals:
+        mark, got = "x" if outcome["times"] else "", outcome["got"]
+        peer = (
+            f"{outcome['best_peer']} {format_number(outcome['best_peers'])} {outcome['unit']}"
+            if outcome["best_peer"]
+            else ""
+        )
         rows.append(
             [
-                told["question"],
-                f"{told['goal']:g}{mark}",
-                f"{short(told['miss'])}{mark}",
-                f"{short(got['median'])}{mark}",
-                f"{short(got['min'])}..{short(got['max'])}",
-                told["verdict"],
-                f"{short(told['zhero'])} {told['unit']}",
+                outcome["question"],
+                f"{outcome['goal']:g}{mark}",
+                f"{format_number(outcome['miss'])}{mark}",
+                f"{format_number(got['median'])}{mark}",
+                f"{format_number(got['min'])}..{format_number(got['max'])}",
+                outcome["verdict"],
+                f"{format_number(outcome['zhero'])} {outcome['unit']}",
                 peer,
             ]
         )
-    return aligned(rows, 1)
+    return format_table(rows, 1)
 
 
-def aligned(rows: Sequence[Sequence[str]], left: int) -> str:
+def format_table(rows: Sequence[Sequence[str]], left: int) -> str:
     """Format rows as a table. The first `left` columns are left-aligned, and the others right-aligned."""
-    widths = [max(len(row[place]) for row in rows) for place in range(len(rows[0]))]
+    widths = [max(len(row[index]) for row in rows) for index in range(len(rows[0]))]
     lines: list[str] = []
     for row in rows:
         cells = (
-            cell.ljust(width) if place < left else cell.rjust(width)
-            for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.ljust(width) if index < left else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         )
         lines.append("  ".join(cells).rstrip())
     return "\n".join(lines)

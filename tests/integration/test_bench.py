@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from bench import jobs
-from bench.doors import DOORS
+from bench.doors import ENQUEUE_METHODS
 from bench.jobs import Marks
-from bench.measure import Report, Wrong
+from bench.measure import BenchmarkError, Report
 from bench.pages import SCREENS
 
 ROOT = Path(__file__).parents[2]
@@ -103,7 +103,9 @@ CURVE = [
     ("with keys: round trip, p50", "one secret"),
     ("with keys: round trip, p99", "one secret"),
 ]
-BY_DOOR = [(f"{door}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for door in DOORS]
+BY_DOOR = [
+    (f"{door}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for door in ENQUEUE_METHODS
+]
 CPU_JOBS = [("cpu jobs, 2 nodes", "1 node")]
 PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
 CROWD = [
@@ -250,14 +252,14 @@ def test_marks_detect_lost_and_duplicate_runs(
             jobs.child_no_op(path=str(file), number=number)
     report = Report("question", {})
     marks = Marks(report, "runs", file)
-    marks.take(3)
-    assert report.wrong == wrong
-    marks.take(0)  # The previous check cleared the marks.
-    assert report.wrong == wrong
+    marks.verify(3)
+    assert report.mismatches == wrong
+    marks.verify(0)  # The previous check cleared the marks.
+    assert report.mismatches == wrong
 
 
 def test_waiting_for_missing_runs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
     jobs.marks.append(0)
-    with pytest.raises(Wrong, match="runs: 1 of 2 jobs"):
-        asyncio.run(Marks(Report("question", {}), "runs").reach(2))
+    with pytest.raises(BenchmarkError, match="runs: 1 of 2 jobs"):
+        asyncio.run(Marks(Report("question", {}), "runs").wait_for(2))

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 import zhero
-from bench.measure import Report, Wrong
+from bench.measure import BenchmarkError, Report
 from bench.peers import __main__ as peers
 from bench.peers import environments, stage
 from bench.peers.adapters.common import MARK
-from bench.peers.kill import Outcome, judged
-from bench.peers.rows import FIRST, LATE_P50, MEMORY, START_P50, SUSTAINED, Amounts, Turn, take
-from bench.peers.stage import Mark, marks_of, used_memory
+from bench.peers.kill import Outcome, analyze_kill
+from bench.peers.rows import FIRST, LATE_P50, MEMORY, START_P50, SUSTAINED, Amounts, RoundResult, measure_round
+from bench.peers.stage import Mark, parse_marks, used_memory
 from bench.peers.systems import SYSTEMS
-from bench.peers.tables import Results, as_json, measures, text
+from bench.peers.tables import Results, as_json, format_results, measures
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 100.0
@@ -35,13 +35,13 @@ DEAD_ONES = frozenset({DEAD})
 def test_parsing_marks_ignores_incomplete_last_mark() -> None:
     written = MARK.pack(7, DEAD, 1.5) + MARK.pack(-8, DEAD, 2.5)
     whole = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
-    assert marks_of(written) == whole
-    assert marks_of(written + MARK.pack(9, DEAD, 3.5)[:-1]) == whole
+    assert parse_marks(written) == whole
+    assert parse_marks(written + MARK.pack(9, DEAD, 3.5)[:-1]) == whole
 
 
 def test_used_memory_is_parsed_from_redis_info() -> None:
     assert used_memory("# Memory\r\nused_memory:1048576\r\nused_memory_human:1.00M\r\n") == 1_048_576
-    with pytest.raises(Wrong, match="no used_memory field"):
+    with pytest.raises(BenchmarkError, match="no used_memory field"):
         used_memory("# Memory\r\n")
 
 
@@ -72,19 +72,19 @@ def test_interrupted_job_is_stranded_until_it_restarts() -> None:
         (2, ALIVE, 1.9, False),
         (2, ALIVE, 2.2, True),
     )
-    assert judged(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=0, again=1, stranded=1, stranded_s=0.25)
+    assert analyze_kill(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=0, again=1, stranded=1, stranded_s=0.25)
 
 
 def test_job_finishing_long_after_the_others_is_stranded() -> None:
     found = marks((0, ALIVE, 2.1, False), (0, ALIVE, 2.2, True), (1, ALIVE, 62.0, False), (1, ALIVE, 62.1, True))
-    assert judged(found, 2, 2.0, DEAD_ONES) == Outcome(
+    assert analyze_kill(found, 2, 2.0, DEAD_ONES) == Outcome(
         2, running=0, lost=0, again=0, stranded=1, stranded_s=pytest.approx(60.1)
     )
 
 
 def test_unfinished_job_is_counted_as_lost_once() -> None:
     found = marks((0, DEAD, 1.9, False), (1, ALIVE, 1.9, False), (1, ALIVE, 2.0, True))
-    assert judged(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0)
+    assert analyze_kill(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0)
 
 
 # --- missing prerequisites --------------------------------------------------------------------------------------------
@@ -108,7 +108,7 @@ def test_missing_redis_prints_install_instructions() -> None:
 def test_missing_python_version_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(environments, "pythons", lambda: iter([sys.executable, str(tmp_path / "none")]))
     assert environments.python_of((3, 11)) == sys.executable
-    with pytest.raises(environments.Unusable, match=r"needs Python 9\.1"):
+    with pytest.raises(environments.PeerUnavailable, match=r"needs Python 9\.1"):
         environments.python_of((9, 1))
 
 
@@ -123,15 +123,15 @@ def test_failed_peer_installation_is_reported_without_raising(monkeypatch: pytes
     found, _ = peers.usable([celery], tmp_path, results)
     assert found == []
     assert results.failed == {"Celery": ["installation failed: ERROR: no network"]}
-    assert "Celery: installation failed: ERROR: no network" in text(results, Report("question", {}))
+    assert "Celery: installation failed: ERROR: no network" in format_results(results, Report("question", {}))
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------
 
 
 def results_of_two() -> Results:
-    def turn(cost: float) -> Turn:
-        return Turn({SUSTAINED: cost, START_P50: cost, LATE_P50: 0.5, FIRST: 100.0, MEMORY: 200.0})
+    def turn(cost: float) -> RoundResult:
+        return RoundResult({SUSTAINED: cost, START_P50: cost, LATE_P50: 0.5, FIRST: 100.0, MEMORY: 200.0})
 
     results = Results(5)
     results.versions = {"zhero": "zhero 1", "zhero alone": "zhero 1", "ardiq": "ardiq 1", "Huey": "huey 1"}
@@ -161,7 +161,7 @@ def test_report_compares_by_round_and_with_best_eligible_peer() -> None:
 
 
 def test_text_report_shows_guarantees_rates_and_kills() -> None:
-    said = text(results_of_two(), Report("question", {}))
+    said = format_results(results_of_two(), Report("question", {}))
     assert "Redis runs without persistence" in said
     assert "50,000..100,000" in said
     assert "over 5" in said
@@ -176,7 +176,7 @@ def test_zhero_adapter_completes_a_round(name: str, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
     amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)
     tmp_path.chmod(0o700)
-    turn = asyncio.run(take(system, sys.executable, tmp_path, amounts))
+    turn = asyncio.run(measure_round(system, sys.executable, tmp_path, amounts))
     assert all(expected == counted for expected, counted in turn.counted.values())
     assert turn.early == 0
     assert all(cost > 0 for cost in turn.figures.values())
@@ -186,12 +186,12 @@ def test_closed_deployment_leaves_no_processes(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
 
     async def main() -> list[int]:
-        async with stage.Stage(SYSTEMS[0], sys.executable, tmp_path) as it:
+        async with stage.Deployment(SYSTEMS[0], sys.executable, tmp_path) as it:
             await it.start_producer()
             await it.start_worker()
             assert it.producer is not None
-            with pytest.raises(Wrong, match="unknown command"):
-                await it.order("dance")
+            with pytest.raises(BenchmarkError, match="unknown command"):
+                await it.send_command("dance")
             return [it.producer.pid, it.workers[0].pid]
 
     processes = asyncio.run(main())

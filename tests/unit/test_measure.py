@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 
 from bench.measure import (
+    BenchmarkError,
     Measure,
     Plan,
     Report,
-    Spread,
-    Wrong,
-    chosen,
+    Summary,
     column,
-    parser,
+    format_number,
+    format_report,
+    make_parser,
     percentile,
+    plan_from_args,
     ratios,
-    rounds,
     run,
-    short,
-    text,
+    run_rounds,
 )
 
 
@@ -55,8 +55,8 @@ def test_percentile_is_smallest_value_covering_the_fraction(share: float) -> Non
 
 
 def test_summary_accepts_unsorted_values() -> None:
-    assert Spread.of([9, 1, 5]) == Spread(min=1, median=5, p99=9, max=9)
-    assert Spread.of([2.5]) == Spread(2.5, 2.5, 2.5, 2.5)
+    assert Summary.of([9, 1, 5]) == Summary(min=1, median=5, p99=9, max=9)
+    assert Summary.of([2.5]) == Summary(2.5, 2.5, 2.5, 2.5)
 
 
 def test_ratio_is_computed_within_each_round() -> None:
@@ -88,7 +88,7 @@ def taken_in_turn(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Mea
         calls.append("baseline")
         return [1, 10]
 
-    asyncio.run(rounds(plan, columns, subject, baseline, warm_up))
+    asyncio.run(run_rounds(plan, columns, subject, baseline, warm_up))
     return calls, columns
 
 
@@ -123,7 +123,7 @@ async def nothing() -> None:
 
 
 async def fails() -> None:
-    raise Wrong("jobs did not run")
+    raise BenchmarkError("jobs did not run")
 
 
 @pytest.mark.parametrize("counted", [9, 11])
@@ -160,7 +160,7 @@ def test_benchmark_error_prints_no_report(capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_table_has_one_row_per_measure() -> None:
-    question, _, _, head, row, _, counted = text(report_of(runs=(1_000, 1_000))).splitlines()
+    question, _, _, head, row, _, counted = format_report(report_of(runs=(1_000, 1_000))).splitlines()
     assert question == "question"
     assert head.split()[0] == "measure"
     assert row.split() == ["name", "other", "us/job", "20.0", "10.0..30.0", "2.00", "10.0", "10.0..10.0"]
@@ -172,7 +172,7 @@ def test_table_has_one_row_per_measure() -> None:
     [(0, "0"), (0.1234, "0.123"), (1, "1.00"), (12.345, "12.3"), (123.45, "123"), (12345.6, "12,346")],
 )
 def test_numbers_show_three_significant_digits(value: float, expected: str) -> None:
-    assert short(value) == expected
+    assert format_number(value) == expected
 
 
 @pytest.mark.parametrize(
@@ -185,12 +185,12 @@ def test_numbers_show_three_significant_digits(value: float, expected: str) -> N
     ],
 )
 def test_options_override_plan_defaults(argv: list[str], expected: Plan) -> None:
-    assert chosen(parser("what", Plan(100, 9, 15), Plan(10, 3, 2)).parse_args(argv)) == expected
+    assert plan_from_args(make_parser("what", Plan(100, 9, 15), Plan(10, 3, 2)).parse_args(argv)) == expected
 
 
 @pytest.mark.parametrize("said", ["0", "-1", "many"])
 def test_jobs_option_must_be_a_positive_integer(said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        parser("what", Plan(1, 1, 1), Plan(1, 1, 1)).parse_args(["--jobs", said])
+        make_parser("what", Plan(1, 1, 1), Plan(1, 1, 1)).parse_args(["--jobs", said])
     assert ended.value.code == 2
     assert "--jobs" in capsys.readouterr().err

@@ -25,7 +25,7 @@ THREADS = 40
 """Size of the thread pool for peers whose enqueue call blocks. Web frameworks use such a pool too."""
 
 
-async def done(result: object) -> None:
+async def await_if_needed(result: object) -> None:
     """Await the result of an adapter call if the adapter is asynchronous."""
     if inspect.isawaitable(result):
         await result
@@ -52,45 +52,45 @@ async def clients(producer: object, first: int, count: int, clients: int) -> Non
         await asyncio.gather(*(waiting() for _ in range(clients)))
 
 
-async def obey(producer: object, order: dict) -> dict:
+async def handle_command(producer: object, command: dict) -> dict:
     """Run one command and return its reply."""
-    first, count = order.get("first", 0), order.get("count", 0)
+    first, count = command.get("first", 0), command.get("count", 0)
     at: list[float] = []
-    began = time.monotonic()
-    match order["do"]:
+    started_at = time.monotonic()
+    match command["do"]:
         case "many":
-            await done(producer.many(range(first, first + count)))
+            await await_if_needed(producer.many(range(first, first + count)))
         case "work":
-            await done(producer.work(range(first, first + count)))
+            await await_if_needed(producer.work(range(first, first + count)))
         case "clients":
-            await clients(producer, first, count, order["clients"])
+            await clients(producer, first, count, command["clients"])
         case "paced":
             for number in range(first, first + count):
                 at.append(time.monotonic())
-                await done(producer.one(number))
-                await asyncio.sleep(order["gap_s"] * random.uniform(0.5, 1.5))
+                await await_if_needed(producer.one(number))
+                await asyncio.sleep(command["gap_s"] * random.uniform(0.5, 1.5))
         case "later":
             for number in range(first, first + count):
-                at.append(time.monotonic() + order["span_s"])
-                await done(producer.later(number, order["span_s"]))
+                at.append(time.monotonic() + command["span_s"])
+                await await_if_needed(producer.later(number, command["span_s"]))
                 await asyncio.sleep(0)
         case "meet":
             if meet := getattr(producer, "meet", None):
                 await meet(count)
         case what:
             raise ValueError(f"unknown command: {what}")
-    return {"began": began, "ended": time.monotonic(), "at": at}
+    return {"began": started_at, "ended": time.monotonic(), "at": at}
 
 
 async def main(module: str) -> None:
-    loop, orders = asyncio.get_running_loop(), asyncio.Queue()
-    loop.add_reader(sys.stdin, lambda: orders.put_nowait(sys.stdin.readline()))
+    loop, commands = asyncio.get_running_loop(), asyncio.Queue()
+    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline()))
     producer = importlib.import_module(module).Producer()
-    await done(producer.open())
-    while line := await orders.get():
-        print(json.dumps(await obey(producer, json.loads(line))), flush=True)
+    await await_if_needed(producer.open())
+    while line := await commands.get():
+        print(json.dumps(await handle_command(producer, json.loads(line))), flush=True)
     loop.remove_reader(sys.stdin)
-    await done(producer.close())
+    await await_if_needed(producer.close())
 
 
 if __name__ == "__main__":
