@@ -83,7 +83,7 @@ TRIALS: dict[str, Callable[[int, int], Trial]] = {
 """For each trial, a function that builds its command from a seed and a process count."""
 
 
-def unable() -> dict[str, str]:
+def unavailable_trials() -> dict[str, str]:
     """Return the trials that this machine cannot run, each with the reason."""
     found: dict[str, str] = {}
     if importlib.util.find_spec("tests.chaos") is None:
@@ -109,22 +109,22 @@ def run(trial: Trial) -> tuple[bool, str]:
         start_new_session=True,
     )
     try:
-        said, _ = process.communicate(timeout=TRIAL_S)
-        return process.returncode == 0, said
+        output, _ = process.communicate(timeout=TRIAL_S)
+        return process.returncode == 0, output
     except subprocess.TimeoutExpired:
-        return False, f"timed out after {TRIAL_S:.0f} s\n{_end(process)}"
+        return False, f"timed out after {TRIAL_S:.0f} s\n{_stop(process)}"
     except BaseException:
-        _end(process)
+        _stop(process)
         raise
 
 
-def _end(process: subprocess.Popen[str]) -> str:
+def _stop(process: subprocess.Popen[str]) -> str:
     """Stop a trial with SIGINT so that it can clean up, then with SIGKILL. Return its output."""
-    for how in (signal.SIGINT, signal.SIGKILL):
+    for signal_number in (signal.SIGINT, signal.SIGKILL):
         try:
-            os.killpg(process.pid, how)
-            said, _ = process.communicate(timeout=END_S)
-            return said
+            os.killpg(process.pid, signal_number)
+            output, _ = process.communicate(timeout=END_S)
+            return output
         except ProcessLookupError:
             break
         except subprocess.TimeoutExpired:
@@ -137,7 +137,7 @@ def commit() -> str:
     if not (ROOT / ".git").exists():
         return ""
     try:
-        told = subprocess.run(
+        described = subprocess.run(
             ["git", "describe", "--always", "--tags", "--dirty"],
             cwd=ROOT,
             capture_output=True,
@@ -146,7 +146,7 @@ def commit() -> str:
         )
     except (OSError, subprocess.SubprocessError):
         return ""
-    return told.stdout.strip()
+    return described.stdout.strip()
 
 
 def soak(minutes: float, seed: int, jobs: int, trials: Mapping[str, Callable[[int, int], Trial]]) -> int:
@@ -156,14 +156,14 @@ def soak(minutes: float, seed: int, jobs: int, trials: Mapping[str, Callable[[in
     while True:
         number += 1
         for name, make in trials.items():
-            trial, at = make(seed, jobs), commit()
-            began_s = time.monotonic()
-            is_well, said = run(trial)
-            last = next((line for line in reversed(said.splitlines()) if line.strip()), "")
-            took_s = time.monotonic() - began_s
-            print(f"round {number}  {name:<11} {'ok' if is_well else 'BROKEN':<6} {took_s:6.1f} s   {last}", flush=True)
-            if not is_well:
-                print(f"{said}\nto repeat it{at and f', at {at}'}: {trial}", flush=True)
+            trial, revision = make(seed, jobs), commit()
+            started_s = time.monotonic()
+            passed, output = run(trial)
+            last = next((line for line in reversed(output.splitlines()) if line.strip()), "")
+            took_s = time.monotonic() - started_s
+            print(f"round {number}  {name:<11} {'ok' if passed else 'BROKEN':<6} {took_s:6.1f} s   {last}", flush=True)
+            if not passed:
+                print(f"{output}\nto repeat it{revision and f', at {revision}'}: {trial}", flush=True)
                 return 1
             if time.monotonic() >= ends_s:
                 return 0
@@ -182,13 +182,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     options = parser.parse_args(arguments)
     seed = random.randrange(SEED_MAX) if options.seed is None else options.seed
-    cannot = unable()
-    for name, why in cannot.items():
+    unavailable = unavailable_trials()
+    for name, why in unavailable.items():
         print(f"! skipping {name}: {why}")
     print(f"from seed {seed}", flush=True)
-    able = {name: make for name, make in TRIALS.items() if name not in cannot}
+    available = {name: make for name, make in TRIALS.items() if name not in unavailable}
     try:
-        return soak(options.minutes, seed, options.jobs, able)
+        return soak(options.minutes, seed, options.jobs, available)
     except KeyboardInterrupt:
         return 130
 
