@@ -27,7 +27,7 @@ import sys
 from collections.abc import Sequence
 
 from tests.chaos import kills
-from tests.chaos.herd import Failed
+from tests.chaos.herd import TrialFailed
 from zhero.core.limits import PROFILES
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
@@ -61,7 +61,7 @@ async def measure_all(plan: Plan, profile: str, parts: Sequence[str], seed: int,
     for part in parts:
         try:
             await measure(part, plan, profile, seed, report)
-        except Failed as error:
+        except TrialFailed as error:
             raise BenchmarkError(f"{part}: {error}") from None
 
 
@@ -70,26 +70,26 @@ async def measure(part: str, plan: Plan, profile: str, seed: int, report: Report
     second_row = None
     match part:
         case "primary":
-            deaths = await kills.kill_homes(plan.repeats, plan.jobs, profile)
+            deaths = await kills.kill_primaries(plan.repeats, plan.jobs, profile)
         case "backup":
             deaths = await kills.kill_backups(plan.repeats, profile=profile)
             second_row = "backup: longest enqueue"
         case "worker":
-            deaths = await kills.kill_executors(plan.repeats, profile)
+            deaths = await kills.kill_workers(plan.repeats, profile)
         case "owner":
             deaths = await kills.kill_owners(plan.repeats, plan.jobs // 10, profile)
-            add_row(report, "owner: greatest lateness", "jobs resume", deaths.late_s, deaths.elsewhere_s)
+            add_row(report, "owner: greatest lateness", "jobs resume", deaths.late_s, deaths.recovery_s)
         case "periodic":
             deaths = await kills.kill_owner_every(OWNER_EVERY_S, plan.seconds, profile)
             second_row = "periodic: extra gap"
         case "two":
-            deaths = await kills.two_one_two(min(plan.repeats, TWO_ROUNDS), profile)
+            deaths = await kills.kill_one_of_two(min(plan.repeats, TWO_ROUNDS), profile)
             second_row = "two: replicated again"
         case _:
             deaths = await kills.kill_any(ANY_KILLS_FACTOR * plan.repeats, seed, profile=profile)
     labels = {"backup": "next accepted", "periodic": "next occurrence", "two": "under-replication reported"}
     label = labels.get(part, "jobs resume")
-    add_row(report, f"{part}: {label}", "limit", deaths.elsewhere_s, limits_s(deaths.elsewhere_s))
+    add_row(report, f"{part}: {label}", "limit", deaths.recovery_s, limits_s(deaths.recovery_s))
     if second_row is not None:
         add_row(report, second_row, "limit", deaths.late_s, limits_s(deaths.late_s))
     report.count(f"{part}: accepted jobs that finished", deaths.accepted, deaths.accepted)

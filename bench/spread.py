@@ -26,7 +26,7 @@ import sys
 from collections.abc import Sequence
 
 from tests.chaos import spread
-from tests.chaos.herd import Failed
+from tests.chaos.herd import TrialFailed
 from zhero.core.limits import PROFILES
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
@@ -44,13 +44,13 @@ BROADCAST_LIMIT_S = 3.5
 async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str], report: Report) -> None:
     """Run the selected parts in order."""
 
-    def add_row(name: str, against: str, unit: str, result: spread.Spread, ideal: float) -> None:
+    def add_row(name: str, against: str, unit: str, result: spread.DistributionResult, ideal: float) -> None:
         row = column(name, against, unit)
         row.subject.extend(result.values)
         row.baseline.extend([ideal] * len(result.values))
         report.measures.append(row)
         report.count(f"{name}: jobs that ran once", result.jobs, result.jobs)
-        report.count(f"{name}: within bounds", len(result.values), len(result.values) - result.beyond)
+        report.count(f"{name}: within bounds", len(result.values), len(result.values) - result.out_of_bounds)
 
     async def measure(part: str) -> None:
         match part:
@@ -63,7 +63,7 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
                         add_row(f"least fair share, {label}, {load} load", "fair share", "ratio", result, 1)
             case "periodic":
                 for _ in range(min(PERIODIC_ROUNDS, plan.repeats)):
-                    result = await spread.lone_rounds(profile)
+                    result = await spread.single_periodic_task(profile)
                     add_row("processes that ran an occurrence", "minimum", "processes", result, 2)
             case "flood":
                 result = await spread.flood(plan.repeats, profile=profile)
@@ -72,8 +72,8 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
                 result = await spread.drain(plan.jobs // 2, 3 if quick else 9, profile=profile)
                 add_row("share after joins", "fair share", "ratio", result, 1)
             case "once":
-                alone = await spread.come_and_go(max(1_000, plan.jobs // 10), nodes=1, profile=profile)
-                result = await spread.come_and_go(plan.jobs, profile=profile)
+                alone = await spread.joins_and_leaves(max(1_000, plan.jobs // 10), nodes=1, profile=profile)
+                result = await spread.joins_and_leaves(plan.jobs, profile=profile)
                 add_row("once, joins and leaves", "single node", "us/job", result, alone.values[0])
             case _:
                 result = await spread.everywhere(min(BROADCAST_ROUNDS, plan.repeats), profile)
@@ -82,7 +82,7 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
     for part in parts:
         try:
             await measure(part)
-        except Failed as error:
+        except TrialFailed as error:
             raise BenchmarkError(f"{part}: {error}") from None
 
 

@@ -21,35 +21,35 @@ from typing import Any
 from zhero.core.limits import PROFILES
 
 from . import kills
-from .blackouts import Darkened, darken
-from .herd import Failed
+from .blackouts import BlackoutResult, run_blackouts
+from .herd import TrialFailed
 from .storm import storm
 
-TROUBLES = 11
+FAULTS_COUNT = 11
 """Number of faults in one storm, which is one of each kind."""
 KILLS = 3
 BLACKOUTS = 3
 
 
-async def blackouts(seed: int, profile: str) -> Darkened:
+async def blackouts(seed: int, profile: str) -> BlackoutResult:
     """Kill all nodes at once, and restart them from their journals.
 
     Raises:
         TrialFailed: A guarantee was violated.
     """
-    done = await darken(BLACKOUTS, seed, profile)
-    if done.wrong:
-        raise Failed(done.line())
-    return done
+    result = await run_blackouts(BLACKOUTS, seed, profile)
+    if result.violations:
+        raise TrialFailed(result.summary())
+    return result
 
 
 def trials(seed: int, profile: str) -> dict[str, Callable[[], Coroutine[Any, Any, Any]]]:
     """Return the trials of one round, as coroutine functions by name."""
     return {
-        "storm": partial(storm, TROUBLES, seed, profile),
-        "primaries": partial(kills.kill_homes, 1, profile=profile),
+        "storm": partial(storm, FAULTS_COUNT, seed, profile),
+        "primaries": partial(kills.kill_primaries, 1, profile=profile),
         "backups": partial(kills.kill_backups, 1, profile=profile),
-        "workers": partial(kills.kill_executors, 1, profile=profile),
+        "workers": partial(kills.kill_workers, 1, profile=profile),
         "owners": partial(kills.kill_owners, 1, profile=profile),
         "any": partial(kills.kill_any, KILLS, seed, profile=profile),
         "blackouts": partial(blackouts, seed, profile),
@@ -68,15 +68,15 @@ def main() -> int:
     args = parser.parse_args()
     for seed in range(args.seed, args.seed + args.rounds):
         for name, trial in trials(seed, args.profile).items():
-            began_s = time.monotonic()
+            started_at_s = time.monotonic()
             try:
-                came_to = asyncio.run(trial())
+                result = asyncio.run(trial())
             except Exception as error:
-                why = str(error) if isinstance(error, Failed) else "".join(traceback.format_exception(error))
-                print(f"{why.rstrip()}\nseed {seed} {name}: FAILED, {type(error).__name__}", flush=True)
+                details = str(error) if isinstance(error, TrialFailed) else "".join(traceback.format_exception(error))
+                print(f"{details.rstrip()}\nseed {seed} {name}: FAILED, {type(error).__name__}", flush=True)
                 return 1
-            told = f"{came_to.accepted} accepted, {came_to.repeated} repeated"
-            print(f"seed {seed} {name}: {told}, {time.monotonic() - began_s:.1f} s", flush=True)
+            summary = f"{result.accepted} accepted, {result.repeated} repeated"
+            print(f"seed {seed} {name}: {summary}, {time.monotonic() - started_at_s:.1f} s", flush=True)
     return 0
 
 

@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 import zhero
 from zhero.core.limits import PROFILES
 
-from .herd import Failed, Patience, verdict, workplace
-from .rolling import CLIENTS, LOOK_S, PAUSE_S, Rolling
-from .run_log import Fault, Reader, judge
+from .herd import Timeout, TrialFailed, run_trial, trial_directory
+from .rolling import CLIENTS, PAUSE_S, POLL_S, ProcessCluster
+from .run_log import Fault, LogReader, check_logs
 
 NODES = 3
 LOADED_S = (0.3, 2.0)
@@ -39,7 +39,7 @@ LATEST_COUNT = 10
 
 
 @dataclass(slots=True)
-class Darkened:
+class BlackoutResult:
     """The result of a blackout trial.
 
     Attributes:
@@ -50,108 +50,114 @@ class Darkened:
     rounds: int = 0
     accepted: int = 0
     repeated: int = 0
-    heard: int = 0
-    mended_s: float = 0.0
-    wrong: list[str] = field(default_factory=list[str])
+    result_count: int = 0
+    recovery_s: float = 0.0
+    violations: list[str] = field(default_factory=list[str])
 
-    def line(self) -> str:
+    def summary(self) -> str:
         """Return a one-line summary."""
-        came = f"{self.accepted} accepted, {self.repeated} killed runs repeated, {self.heard} results received"
-        return f"{self.rounds} rounds: {came}, longest recovery {self.mended_s:.1f} s; " + (
-            "; ".join(self.wrong) or "0 lost, 0 finished jobs repeated"
+        counts = f"{self.accepted} accepted, {self.repeated} killed runs repeated, {self.result_count} results received"
+        return f"{self.rounds} rounds: {counts}, longest recovery {self.recovery_s:.1f} s; " + (
+            "; ".join(self.violations) or "0 lost, 0 finished jobs repeated"
         )
 
 
-async def listen(of: Rolling, book: Reader, heard: dict[str, float], enough: asyncio.Event) -> None:
+async def collect_results(
+    cluster: ProcessCluster, logs: LogReader, result_times: dict[str, float], stop: asyncio.Event
+) -> None:
     """Keep waiting for the results of the newest jobs that are due soon, and record when each result arrives."""
 
-    async def one_of(one: zhero.Client, job: str) -> None:
+    async def wait_for_result(client: zhero.Client, job: str) -> None:
         with contextlib.suppress(zhero.ZheroError, TimeoutError):
-            await one.result(job, timeout=RESULT_S)
-            heard[job] = time.monotonic()
+            await client.result(job, timeout=RESULT_S)
+            result_times[job] = time.monotonic()
 
-    while not enough.is_set():
+    while not stop.is_set():
         with contextlib.suppress(zhero.ZheroError, TimeoutError):
-            async with of.client() as one:
-                while not enough.is_set():
-                    book.read()
-                    latest = [it for it in list(book.accepted.values())[-LATEST_COUNT:] if it.job not in heard]
-                    await asyncio.gather(*(one_of(one, it.job) for it in latest if it.run_in_s <= SOON_S))
+            async with cluster.client() as client:
+                while not stop.is_set():
+                    logs.read()
+                    latest = [
+                        item for item in list(logs.accepted.values())[-LATEST_COUNT:] if item.job not in result_times
+                    ]
+                    await asyncio.gather(
+                        *(wait_for_result(client, item.job) for item in latest if item.run_in_s <= SOON_S)
+                    )
                     await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(PAUSE_S)
 
 
-async def hear_more(heard: dict[str, float], than: int) -> None:
+async def wait_for_results(result_times: dict[str, float], count: int) -> None:
     """Wait until more than `count` results have been received.
 
     Raises:
         TrialFailed: The timeout expired.
     """
-    patience = Patience()
-    while len(heard) <= than:
-        if patience.is_over():
-            raise Failed("clients no longer receive results")
-        await asyncio.sleep(LOOK_S)
+    timeout = Timeout()
+    while len(result_times) <= count:
+        if timeout.has_expired():
+            raise TrialFailed("clients no longer receive results")
+        await asyncio.sleep(POLL_S)
 
 
-async def darken(
+async def run_blackouts(
     rounds: int,
     seed: int = 1,
     profile: str = "fast",
     *,
     nodes: int = NODES,
     durability: str = "power",
-    loud: bool = False,
-) -> Darkened:
+    verbose: bool = False,
+) -> BlackoutResult:
     """Kill and restart all nodes `rounds` times.
 
     Raises:
         TrialFailed: A node exited unexpectedly, the cluster did not recover, or no client received a result.
     """
-    chance, done, faults = random.Random(seed), Darkened(), dict[str, list[Fault]]()
-    heard: dict[str, float] = {}
-    enough = asyncio.Event()
-    with workplace("blackouts", done) as folder:
-        it, tasks = Rolling(folder, profile, durability=durability), list[asyncio.Task[None]]()
+    rng, result, faults = random.Random(seed), BlackoutResult(), dict[str, list[Fault]]()
+    result_times: dict[str, float] = {}
+    stop = asyncio.Event()
+    with trial_directory("blackouts", result) as folder:
+        cluster, tasks = ProcessCluster(folder, profile, durability=durability), list[asyncio.Task[None]]()
         try:
             for number in range(nodes):
-                await it.start(number)
-            await it.whole(nodes)
-            tasks = [asyncio.create_task(it.enqueue(number)) for number in range(CLIENTS)]
-            tasks.append(asyncio.create_task(listen(it, Reader(folder), heard, enough)))
+                await cluster.start(number)
+            await cluster.wait_healthy(nodes)
+            tasks = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
+            tasks.append(asyncio.create_task(collect_results(cluster, LogReader(folder), result_times, stop)))
             for _ in range(rounds):
-                count = len(heard)
-                await asyncio.sleep(chance.uniform(*LOADED_S))
-                await hear_more(heard, count)
-                began_s = time.monotonic()
-                faults.update({name: [Fault(began_s)] for name in await it.kill_all()})
-                for number in chance.sample(range(nodes), nodes):
-                    await it.start(number)
-                    await asyncio.sleep(chance.uniform(0, APART_S))
-                await it.whole(nodes)
-                done.rounds += 1
-                done.mended_s = max(done.mended_s, time.monotonic() - began_s)
-                if loud:
-                    print(f"round {done.rounds}: healthy after {time.monotonic() - began_s:.1f} s", flush=True)
-            it.end_load()
-            enough.set()
+                count = len(result_times)
+                await asyncio.sleep(rng.uniform(*LOADED_S))
+                await wait_for_results(result_times, count)
+                started_at_s = time.monotonic()
+                faults.update({name: [Fault(started_at_s)] for name in await cluster.kill_all()})
+                for number in rng.sample(range(nodes), nodes):
+                    await cluster.start(number)
+                    await asyncio.sleep(rng.uniform(0, APART_S))
+                await cluster.wait_healthy(nodes)
+                result.rounds += 1
+                result.recovery_s = max(result.recovery_s, time.monotonic() - started_at_s)
+                if verbose:
+                    print(f"round {result.rounds}: healthy after {time.monotonic() - started_at_s:.1f} s", flush=True)
+            cluster.end_load()
+            stop.set()
             await asyncio.gather(*tasks)
-            book = Reader(folder)
-            patience = Patience()
-            while book.read().missing and not patience.is_over():
-                await asyncio.sleep(LOOK_S)
+            logs = LogReader(folder)
+            timeout = Timeout()
+            while logs.read().missing and not timeout.has_expired():
+                await asyncio.sleep(POLL_S)
         finally:
-            it.end_load()
-            enough.set()
+            cluster.end_load()
+            stop.set()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await it.close()
-        judgement = judge(book, faults, enqueuers_faulted=True)
-        done.accepted, done.repeated, done.heard = judgement.accepted, judgement.repeated, len(heard)
-        done.wrong = judgement.wrong
-        again = [job for job, at_s in heard.items() if any(run.at_s > at_s for run in book.runs[job])]
-        if again:
-            done.wrong.append(f"repeated after finishing: {len(again)}, first {again[0]}")
-    return done
+            await cluster.close()
+        checked = check_logs(logs, faults, enqueuers_faulted=True)
+        result.accepted, result.repeated, result.result_count = checked.accepted, checked.repeated, len(result_times)
+        result.violations = checked.violations
+        repeated = [job for job, at_s in result_times.items() if any(run.at_s > at_s for run in logs.runs[job])]
+        if repeated:
+            result.violations.append(f"repeated after finishing: {len(repeated)}, first {repeated[0]}")
+    return result
 
 
 def main() -> int:
@@ -168,8 +174,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--profile", choices=PROFILES, default="fast")
     args = parser.parse_args()
-    return verdict(
-        darken(args.rounds, args.seed, args.profile, nodes=args.nodes, durability=args.durability, loud=True)
+    return run_trial(
+        run_blackouts(args.rounds, args.seed, args.profile, nodes=args.nodes, durability=args.durability, verbose=True)
     )
 
 

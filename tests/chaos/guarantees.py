@@ -34,12 +34,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from zhero.core.limits import PROFILES
 
 from . import kills, spread
-from .herd import Failed
+from .herd import TrialFailed
 
-ELSEWHERE_S = 1.0
+RECOVERY_MAX_S = 1.0
 """Limit for the median time from a kill until another node starts the first affected job."""
 OWNER_EVERY_S = 3.0
-HELD_UP_S = 0.5
+CATCH_UP_MAX_S = 0.5
 """Maximum time to start all delayed jobs that became due during a failover."""
 WORKERS = ((8, 8, 8), (1, 2, 4))
 JOINERS = 9
@@ -48,125 +48,127 @@ Trial = Callable[[int, str], Awaitable[list[str]]]
 """A trial: it takes a size and a profile, prints its measurements, and returns the violations."""
 
 
-def told(what: str, values: Sequence[float], unit: str = "s") -> None:
+def print_stats(what: str, values: Sequence[float], unit: str = "s") -> None:
     """Print the median and the maximum of `values`."""
     print(f"  {what}: median {statistics.median(values):.3f}, worst {max(values):.3f} {unit}, of {len(values)}")
 
 
-def late(deaths: kills.Deaths) -> list[str]:
+def recovery_violations(measured: kills.KillResult) -> list[str]:
     """Print the recovery times, and return a violation if their median is too long."""
-    print(f"  {deaths.accepted} accepted, {deaths.repeated} runs of killed processes repeated")
-    if not deaths.elsewhere_s:  # in the `any` trial, the killed primaries may have had no queued jobs
+    print(f"  {measured.accepted} accepted, {measured.repeated} runs of killed processes repeated")
+    if not measured.recovery_s:  # in the `any` trial, the killed primaries may have had no queued jobs
         return []
-    told("recovery time", deaths.elsewhere_s)
-    median_s = statistics.median(deaths.elsewhere_s)
-    return [f"median recovery time is {median_s:.3f} s"] if median_s >= ELSEWHERE_S else []
+    print_stats("recovery time", measured.recovery_s)
+    median_s = statistics.median(measured.recovery_s)
+    return [f"median recovery time is {median_s:.3f} s"] if median_s >= RECOVERY_MAX_S else []
 
 
-def uneven(it: spread.Spread) -> list[str]:
+def bounds_violations(result: spread.DistributionResult) -> list[str]:
     """Return a violation if any measured value was out of bounds."""
-    return [f"{it.beyond} of {len(it.values)} beyond the bounds"] if it.beyond else []
+    return [f"{result.out_of_bounds} of {len(result.values)} beyond the bounds"] if result.out_of_bounds else []
 
 
-async def home(size: int, profile: str) -> list[str]:
-    return late(await kills.kill_homes(size, profile=profile))
+async def primary(size: int, profile: str) -> list[str]:
+    return recovery_violations(await kills.kill_primaries(size, profile=profile))
 
 
 async def backup(size: int, profile: str) -> list[str]:
-    deaths = await kills.kill_backups(size, profile=profile)
-    told("longest enqueue", deaths.late_s)
-    longest_s = max(deaths.late_s)
+    measured = await kills.kill_backups(size, profile=profile)
+    print_stats("longest enqueue", measured.late_s)
+    longest_s = max(measured.late_s)
     slow = [f"an enqueue took {longest_s:.3f} s"] if longest_s > kills.STALL_MAX_S else []
-    return slow + late(deaths)
+    return slow + recovery_violations(measured)
 
 
-async def executor(size: int, profile: str) -> list[str]:
-    return late(await kills.kill_executors(size, profile=profile))
+async def worker(size: int, profile: str) -> list[str]:
+    return recovery_violations(await kills.kill_workers(size, profile=profile))
 
 
 async def owner(size: int, profile: str) -> list[str]:
-    deaths = await kills.kill_owners(size, profile=profile)
-    told("latest delayed job", deaths.late_s)
-    pairs = list(zip(deaths.late_s, deaths.elsewhere_s, strict=True))
-    wrong = [
+    measured = await kills.kill_owners(size, profile=profile)
+    print_stats("latest delayed job", measured.late_s)
+    pairs = list(zip(measured.late_s, measured.recovery_s, strict=True))
+    violations = [
         f"a delayed job was late by {late_s:.3f} s, and the failover took {failover_s:.3f} s"
         for late_s, failover_s in pairs
-        if late_s > failover_s + HELD_UP_S
+        if late_s > failover_s + CATCH_UP_MAX_S
     ]
-    return wrong + late(deaths)
+    return violations + recovery_violations(measured)
 
 
 async def any_of_five(size: int, profile: str) -> list[str]:
-    return late(await kills.kill_any(size, seed=1, profile=profile))
+    return recovery_violations(await kills.kill_any(size, seed=1, profile=profile))
 
 
-async def rounds(size: int, profile: str) -> list[str]:
-    deaths = await kills.kill_owner_every(OWNER_EVERY_S, size, profile)
-    told("gap beyond the period", deaths.late_s)
-    told("from a kill to the next occurrence", deaths.elsewhere_s)
-    worst_s, failover_s = max(deaths.late_s), max(deaths.elsewhere_s)
-    wrong = [f"a gap was {worst_s:.3f} s longer than the period"] if worst_s > failover_s else []
-    return wrong
+async def periodic(size: int, profile: str) -> list[str]:
+    measured = await kills.kill_owner_every(OWNER_EVERY_S, size, profile)
+    print_stats("gap beyond the period", measured.late_s)
+    print_stats("from a kill to the next occurrence", measured.recovery_s)
+    worst_s, failover_s = max(measured.late_s), max(measured.recovery_s)
+    violations = [f"a gap was {worst_s:.3f} s longer than the period"] if worst_s > failover_s else []
+    return violations
 
 
 async def two(size: int, profile: str) -> list[str]:
-    deaths = await kills.two_one_two(size, profile)
-    told("until degraded is shown", deaths.elsewhere_s)
-    told("until it is cleared", deaths.late_s)
+    measured = await kills.kill_one_of_two(size, profile)
+    print_stats("until degraded is shown", measured.recovery_s)
+    print_stats("until it is cleared", measured.late_s)
     return []
 
 
 async def shares(size: int, profile: str) -> list[str]:
-    wrong: list[str] = []
+    violations: list[str] = []
     for workers in WORKERS:
         for full in (False, True):
-            it = await spread.shares(size, workers, full=full, profile=profile)
+            result = await spread.shares(size, workers, full=full, profile=profile)
             name = f"{'/'.join(map(str, workers))} workers, {'full' if full else 'low'} load"
-            told(f"{name}: worst ratio to the fair share", [abs(value - 1) + 1 for value in it.values], "")
-            wrong += [f"{name}: {what}" for what in uneven(it)]
-    return wrong
+            print_stats(f"{name}: worst ratio to the fair share", [abs(value - 1) + 1 for value in result.values], "")
+            violations += [f"{name}: {what}" for what in bounds_violations(result)]
+    return violations
 
 
-async def lone(size: int, profile: str) -> list[str]:
-    found = [(await spread.lone_rounds(profile)).values[0] for _ in range(size)]
-    print(f"  at least {min(found):.0f} processes ran one of {spread.ROUNDS_SEEN} occurrences")
+async def single(size: int, profile: str) -> list[str]:
+    found = [(await spread.single_periodic_task(profile)).values[0] for _ in range(size)]
+    print(f"  at least {min(found):.0f} processes ran one of {spread.OCCURRENCES_COUNT} occurrences")
     return []
 
 
 async def flood(size: int, profile: str) -> list[str]:
-    it = await spread.flood(size, profile=profile)
-    told("until the urgent and the due job start", it.values)
-    return uneven(it)
+    result = await spread.flood(size, profile=profile)
+    print_stats("until the urgent and the due job start", result.values)
+    return bounds_violations(result)
 
 
 async def drain(size: int, profile: str) -> list[str]:
-    it = await spread.drain(size, JOINERS, profile=profile)
-    print(f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in it.values)}; {it.jobs} jobs, each once")
-    return uneven(it)
+    result = await spread.drain(size, JOINERS, profile=profile)
+    print(
+        f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in result.values)}; {result.jobs} jobs, each once"
+    )
+    return bounds_violations(result)
 
 
 async def once(size: int, profile: str) -> list[str]:
-    it = await spread.come_and_go(size, profile=profile)
-    print(f"  {it.jobs} jobs, each once; {it.values[0]:.0f} us per job")
+    result = await spread.joins_and_leaves(size, profile=profile)
+    print(f"  {result.jobs} jobs, each once; {result.values[0]:.0f} us per job")
     return []
 
 
 async def everywhere(size: int, profile: str) -> list[str]:
-    it = await spread.everywhere(size, profile)
-    told("time until the result", it.values)
+    result = await spread.everywhere(size, profile)
+    print_stats("time until the result", result.values)
     return []
 
 
 TRIALS: dict[str, tuple[Trial, int]] = {
-    "primary": (home, 20),
+    "primary": (primary, 20),
     "backup": (backup, 20),
-    "worker": (executor, 20),
+    "worker": (worker, 20),
     "owner": (owner, 20),
     "any": (any_of_five, 100),
-    "periodic": (rounds, 60),
+    "periodic": (periodic, 60),
     "two": (two, 5),
     "shares": (shares, 20),
-    "single": (lone, 1),
+    "single": (single, 1),
     "flood": (flood, 20),
     "drain": (drain, 100_000),
     "once": (once, 200_000),
@@ -175,22 +177,22 @@ TRIALS: dict[str, tuple[Trial, int]] = {
 """Each trial and its documented size, by name."""
 
 
-def attempt(name: str, size: int | None, profile: str) -> list[str]:
+def run_named_trial(name: str, size: int | None, profile: str) -> list[str]:
     """Run one trial, print its result, and return the violations."""
-    trial, promised = TRIALS[name]
-    its_size, began_s = promised if size is None else size, time.monotonic()
-    print(f"{name}, size {its_size}", flush=True)
+    trial, default_size = TRIALS[name]
+    trial_size, started_at_s = default_size if size is None else size, time.monotonic()
+    print(f"{name}, size {trial_size}", flush=True)
 
     async def main() -> list[str]:
-        return await trial(its_size, profile)
+        return await trial(trial_size, profile)
 
     try:
-        wrong = asyncio.run(main())
-    except (Failed, TimeoutError) as error:
-        wrong = [str(error) or type(error).__name__]
-    verdict = "; ".join(wrong)
-    print(f"  {'FAILED: ' + verdict if wrong else 'passed'}, {time.monotonic() - began_s:.0f} s", flush=True)
-    return wrong
+        violations = asyncio.run(main())
+    except (TrialFailed, TimeoutError) as error:
+        violations = [str(error) or type(error).__name__]
+    details = "; ".join(violations)
+    print(f"  {'FAILED: ' + details if violations else 'passed'}, {time.monotonic() - started_at_s:.0f} s", flush=True)
+    return violations
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -209,9 +211,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     unknown = [name for name in names if name not in TRIALS]
     if unknown or (args.size is not None and (args.size < 1 or not args.names)):
         parser.error(f"unknown trial: {', '.join(unknown)}" if unknown else "--size must be positive and needs a name")
-    broken = [name for name in names if attempt(name, args.size, args.profile)]
-    print(f"{len(names) - len(broken)} of {len(names)} passed" + (f"; failed: {', '.join(broken)}" if broken else ""))
-    return 1 if broken else 0
+    failed = [name for name in names if run_named_trial(name, args.size, args.profile)]
+    print(f"{len(names) - len(failed)} of {len(names)} passed" + (f"; failed: {', '.join(failed)}" if failed else ""))
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

@@ -23,15 +23,15 @@ from typing import Any, Protocol
 
 from zhero.core.limits import PROFILES
 
-from .run_log import Fault, Judgement, Reader, judge
+from .run_log import CheckResult, Fault, LogReader, check_logs
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """Default timeout for every wait. The trial fails when it expires."""
-LOOK_S = 0.02
-BEATS_HEARD = 3
+POLL_S = 0.02
+CONNECT_HEARTBEATS = 3
 """Number of heartbeats to wait for nodes to connect. Without a connection, a death is detected only by timeout."""
-CLOCKS_S = (0.0, 3_600.0, -3_600.0)
+CLOCK_OFFSETS_S = (0.0, 3_600.0, -3_600.0)
 """The wall clock offsets that are given to the processes in rotation."""
 MEMBER = """
 import runpy, sys, time
@@ -43,57 +43,57 @@ runpy.run_module("tests.chaos.member", run_name="__main__", alter_sys=True)
 """
 
 
-class Failed(AssertionError):
+class TrialFailed(AssertionError):
     """A guarantee was violated, or an expected event did not happen in time."""
 
 
-class Told(Protocol):
+class TrialResult(Protocol):
     """The result of a trial."""
 
-    wrong: list[str]
+    violations: list[str]
 
-    def line(self) -> str: ...
+    def summary(self) -> str: ...
 
 
-def verdict(trial: Coroutine[Any, Any, Told]) -> int:
+def run_trial(trial: Coroutine[Any, Any, TrialResult]) -> int:
     """Run a trial from the command line, print its result, and return the exit code."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also stops the child processes
     try:
-        told = asyncio.run(trial)
-    except Failed as error:
+        result = asyncio.run(trial)
+    except TrialFailed as error:
         print(f"FAILED\n{error}")
         return 1
-    print(told.line())
-    return 1 if told.wrong else 0
+    print(result.summary())
+    return 1 if result.violations else 0
 
 
 @contextlib.contextmanager
-def workplace(trial: str, told: Told | None = None) -> Iterator[Path]:
+def trial_directory(trial: str, result: TrialResult | None = None) -> Iterator[Path]:
     """Provide a temporary directory for a trial. If the trial fails, keep the directory and print its path."""
     folder = Path(tempfile.mkdtemp(prefix=f"zhero-{trial}-"))
-    is_well = False
+    has_passed = False
     try:
         yield folder
-        is_well = told is None or not told.wrong
+        has_passed = result is None or not result.violations
     finally:
-        if is_well:
+        if has_passed:
             shutil.rmtree(folder)
         else:
             print(f"logs and journals are kept in {folder}", flush=True)
 
 
-class Patience:
+class Timeout:
     """A timeout that does not count the time during which the whole machine is suspended."""
 
-    def __init__(self, seconds: float = PATIENCE_S) -> None:
+    def __init__(self, seconds: float = TIMEOUT_S) -> None:
         self._left_s = seconds
-        self._looked_at_s = time.monotonic()
+        self._checked_at_s = time.monotonic()
 
-    def is_over(self) -> bool:
+    def has_expired(self) -> bool:
         """Return whether the timeout has expired. Call this at least once per second."""
         now = time.monotonic()
-        self._left_s -= min(now - self._looked_at_s, 1.0)
-        self._looked_at_s = now
+        self._left_s -= min(now - self._checked_at_s, 1.0)
+        self._checked_at_s = now
         return self._left_s <= 0
 
 
@@ -105,64 +105,64 @@ class Child:
     process: asyncio.subprocess.Process
     id: str = ""
     stopped: bool = False
-    answers: dict[int, asyncio.Future[Any]] = field(default_factory=dict[int, "asyncio.Future[Any]"])
-    said: list[str] = field(default_factory=list[str])
-    listening: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
+    replies: dict[int, asyncio.Future[Any]] = field(default_factory=dict[int, "asyncio.Future[Any]"])
+    stderr_lines: list[str] = field(default_factory=list[str])
+    readers: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
     _last: int = 0
 
-    def tell(self, what: str, **arguments: Any) -> asyncio.Future[Any]:
+    def send(self, command: str, **arguments: Any) -> asyncio.Future[Any]:
         """Send a command, and return a future for the reply. The future raises if the process has exited."""
         self._last += 1
-        answer = self.answers[self._last] = asyncio.get_running_loop().create_future()
-        answer.add_done_callback(_looked_at)
+        reply = self.replies[self._last] = asyncio.get_running_loop().create_future()
+        reply.add_done_callback(_retrieve_exception)
         assert self.process.stdin is not None
         if self.process.returncode is None:
-            self.process.stdin.write(json.dumps([self._last, what, arguments]).encode() + b"\n")
+            self.process.stdin.write(json.dumps([self._last, command, arguments]).encode() + b"\n")
         else:
-            answer.set_exception(Failed(f"{self.name} has exited"))
-        return answer
+            reply.set_exception(TrialFailed(f"{self.name} has exited"))
+        return reply
 
-    async def ask(self, what: str, **arguments: Any) -> Any:
+    async def call(self, command: str, **arguments: Any) -> Any:
         """Send a command and wait for the reply.
 
         Raises:
             TrialFailed: The process did not reply in time, or replied with an error.
         """
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                answer = await self.tell(what, **arguments)
+            async with asyncio.timeout(TIMEOUT_S):
+                reply = await self.send(command, **arguments)
         except TimeoutError:
-            raise Failed(f"{self.name} did not reply to {what}: {' | '.join(self.said[-3:])}") from None
-        if isinstance(answer, dict) and "error" in answer:
-            raise Failed(f"{self.name} failed to run {what}: {answer['error']}")
-        return answer
+            raise TrialFailed(f"{self.name} did not reply to {command}: {' | '.join(self.stderr_lines[-3:])}") from None
+        if isinstance(reply, dict) and "error" in reply:
+            raise TrialFailed(f"{self.name} failed to run {command}: {reply['error']}")
+        return reply
 
-    async def listen(self) -> None:
+    async def read_replies(self) -> None:
         assert self.process.stdout is not None
         async for line in self.process.stdout:
             if not line.endswith(b"\n"):  # a killed process may leave half a line
                 break
-            number, answer = json.loads(line)
-            waited = self.answers.pop(number, None)
-            if waited is not None and not waited.done():
-                waited.set_result(answer)
-        for waited in self.answers.values():
-            if not waited.done():
-                waited.set_exception(Failed(f"{self.name} has exited"))
+            number, reply = json.loads(line)
+            future = self.replies.pop(number, None)
+            if future is not None and not future.done():
+                future.set_result(reply)
+        for future in self.replies.values():
+            if not future.done():
+                future.set_exception(TrialFailed(f"{self.name} has exited"))
 
-    async def listen_to_errors(self) -> None:
+    async def read_stderr(self) -> None:
         assert self.process.stderr is not None
         async for line in self.process.stderr:
-            self.said.append(line.decode(errors="replace").rstrip())
+            self.stderr_lines.append(line.decode(errors="replace").rstrip())
 
 
-def _looked_at(answer: asyncio.Future[Any]) -> None:
+def _retrieve_exception(reply: asyncio.Future[Any]) -> None:
     """Retrieve the exception of a reply, so that asyncio does not log it if no caller awaits the reply."""
-    if not answer.cancelled():
-        answer.exception()
+    if not reply.cancelled():
+        reply.exception()
 
 
-class Herd:
+class Supervisor:
     """The supervisor of the processes of one cluster.
 
     Args:
@@ -173,30 +173,30 @@ class Herd:
 
     def __init__(self, folder: Path, tasks: Iterable[str], settings: dict[str, Any]) -> None:
         self.living: list[Child] = []
-        self.book = Reader(folder)
+        self.logs = LogReader(folder)
         self.faults: dict[str, list[Fault]] = defaultdict(list)
         self.history: list[str] = []
         self._folder = folder
         self._tasks = list(tasks)
         self._settings = settings
-        self._began_s = time.monotonic()
+        self._started_at_s = time.monotonic()
         self._count = 0
         self._all: list[Child] = []
 
-    def note(self, what: str) -> None:
+    def note(self, event: str) -> None:
         """Add a line to the history that is shown when the trial fails."""
-        self.history.append(f"{time.monotonic() - self._began_s:8.3f} {what}")
+        self.history.append(f"{time.monotonic() - self._started_at_s:8.3f} {event}")
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
     async def start(self, tasks: Iterable[str] | None = None, **settings: Any) -> Child:
         """Start a new process, and return it once its node is running."""
         self._count += 1
-        name, ahead_s = f"n{self._count}", CLOCKS_S[self._count % len(CLOCKS_S)]
-        given = {"name": name, "folder": str(self._folder), "settings": {**self._settings, **settings}}
-        given["tasks"] = self._tasks if tasks is None else list(tasks)
+        name, ahead_s = f"n{self._count}", CLOCK_OFFSETS_S[self._count % len(CLOCK_OFFSETS_S)]
+        config = {"name": name, "folder": str(self._folder), "settings": {**self._settings, **settings}}
+        config["tasks"] = self._tasks if tasks is None else list(tasks)
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", MEMBER, str(ahead_s), json.dumps(given)),
+            *(sys.executable, "-c", MEMBER, str(ahead_s), json.dumps(config)),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
@@ -206,14 +206,14 @@ class Herd:
         child = Child(name, process)
         self.living.append(child)
         self._all.append(child)
-        ready = child.answers[0] = asyncio.get_running_loop().create_future()
-        ready.add_done_callback(_looked_at)
-        child.listening = [asyncio.create_task(child.listen()), asyncio.create_task(child.listen_to_errors())]
+        ready = child.replies[0] = asyncio.get_running_loop().create_future()
+        ready.add_done_callback(_retrieve_exception)
+        child.readers = [asyncio.create_task(child.read_replies()), asyncio.create_task(child.read_stderr())]
         try:
             await self.until(ready.done, "the node is not ready")
             child.id = (await ready)["id"]
-        except Failed:
-            raise Failed(f"{name} did not start: {' | '.join(child.said[-5:])}") from None
+        except TrialFailed:
+            raise TrialFailed(f"{name} did not start: {' | '.join(child.stderr_lines[-5:])}") from None
         self.note(f"{name} has started")
         return child
 
@@ -230,10 +230,10 @@ class Herd:
         child.process.kill()
         self.note(f"{child.name} is killed")
         if await child.process.wait() != -signal.SIGKILL:
-            raise Failed(f"{child.name} had already exited: {' | '.join(child.said[-5:])}")
+            raise TrialFailed(f"{child.name} had already exited: {' | '.join(child.stderr_lines[-5:])}")
         return at_s
 
-    def stop(self, child: Child, *, faulted: bool = True) -> None:
+    def suspend(self, child: Child, *, faulted: bool = True) -> None:
         """Suspend a process with SIGSTOP. Pass `faulted=False` if it resumes before it can be declared dead."""
         if faulted:
             self.faults[child.name].append(Fault(time.monotonic()))
@@ -241,7 +241,7 @@ class Herd:
         os.kill(child.process.pid, signal.SIGSTOP)
         self.note(f"{child.name} is suspended")
 
-    def go_on(self, child: Child) -> None:
+    def resume(self, child: Child) -> None:
         """Resume a suspended process with SIGCONT."""
         child.stopped = False
         if child.name in self.faults:
@@ -253,14 +253,18 @@ class Herd:
         """Shut a process down gracefully, and check that it handed off all its jobs."""
         self.living.remove(child)
         self.note(f"{child.name} leaves")
-        lost = await child.ask("leave")
+        lost = await child.call("leave")
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 code = await child.process.wait()
         except TimeoutError:
-            raise Failed(f"{child.name} left the cluster but did not exit: {' | '.join(child.said[-5:])}") from None
+            raise TrialFailed(
+                f"{child.name} left the cluster but did not exit: {' | '.join(child.stderr_lines[-5:])}"
+            ) from None
         if lost or code:
-            raise Failed(f"{child.name} left {lost} jobs behind, exit code {code}: {' | '.join(child.said[-5:])}")
+            raise TrialFailed(
+                f"{child.name} left {lost} jobs behind, exit code {code}: {' | '.join(child.stderr_lines[-5:])}"
+            )
         self.note(f"{child.name} has left")
 
     async def close(self) -> None:
@@ -269,97 +273,97 @@ class Herd:
             if child.process.returncode is None:
                 child.process.kill()
                 await child.process.wait()
-            await asyncio.gather(*child.listening)
+            await asyncio.gather(*child.readers)
         for child in self._all:
-            (self._folder / f"log-{child.name}").write_text("\n".join(child.said))
+            (self._folder / f"log-{child.name}").write_text("\n".join(child.stderr_lines))
         (self._folder / "history").write_text("\n".join(self.history))
 
     # --- waiting --------------------------------------------------------------------------------------------------
 
-    async def until(self, condition: Callable[[], Any], otherwise: str, patience_s: float = PATIENCE_S) -> None:
+    async def until(self, condition: Callable[[], Any], failure_message: str, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until `condition`, a function or coroutine function, returns true.
 
         Raises:
             TrialFailed: The timeout expired.
         """
-        patience = Patience(patience_s)
+        timeout = Timeout(timeout_s)
         while True:
-            so = condition()
-            if await so if asyncio.iscoroutine(so) else so:
+            is_satisfied = condition()
+            if await is_satisfied if asyncio.iscoroutine(is_satisfied) else is_satisfied:
                 return
-            if patience.is_over():
-                raise Failed("\n".join([otherwise, *self.history[-20:], *self.words()]))
-            await asyncio.sleep(LOOK_S)
+            if timeout.has_expired():
+                raise TrialFailed("\n".join([failure_message, *self.history[-20:], *self.last_stderr_lines()]))
+            await asyncio.sleep(POLL_S)
 
-    def words(self) -> list[str]:
+    def last_stderr_lines(self) -> list[str]:
         """Return the last lines that each process wrote to stderr."""
-        return [f"{child.name}: {line}" for child in self._all for line in child.said[-6:]]
+        return [f"{child.name}: {line}" for child in self._all for line in child.stderr_lines[-6:]]
 
-    async def whole(self) -> None:
+    async def wait_healthy(self) -> None:
         """Wait until all nodes know each other and their tasks, agree on an owner, and are fully replicated."""
 
-        async def so() -> bool:
+        async def is_satisfied() -> bool:
             states = await self.states()
             names = sorted(child.name for child in self.living)
-            owners = {it["owner"] for it in states}
+            owners = {state["owner"] for state in states}
             return (
-                all(it["alive"] == names and it["tasks"] and not it["degraded"] for it in states)
+                all(state["alive"] == names and state["tasks"] and not state["degraded"] for state in states)
                 and len(owners) == 1
                 and owners <= set(names)
             )
 
-        await self.until(so, "the cluster did not become healthy")
+        await self.until(is_satisfied, "the cluster did not become healthy")
         self.note("healthy")
 
-    async def settled(self) -> None:
+    async def wait_stable(self) -> None:
         """Wait until the cluster is healthy and connected, so that the next death is detected immediately."""
-        await self.whole()
-        await asyncio.sleep(BEATS_HEARD * PROFILES[self._settings["profile"]].heartbeat_ms / 1000)
+        await self.wait_healthy()
+        await asyncio.sleep(CONNECT_HEARTBEATS * PROFILES[self._settings["profile"]].heartbeat_ms / 1000)
 
     async def states(self) -> list[dict[str, Any]]:
         """Return each running node's view of the cluster."""
-        return list(await asyncio.gather(*(child.ask("state") for child in self.living if not child.stopped)))
+        return list(await asyncio.gather(*(child.call("state") for child in self.living if not child.stopped)))
 
     async def owner(self) -> Child:
         """Return the process that is the owner."""
-        (name,) = {it["owner"] for it in await self.states()}
+        (name,) = {state["owner"] for state in await self.states()}
         return next(child for child in self.living if child.name == name)
 
-    async def done(self, patience_s: float = PATIENCE_S) -> None:
+    async def wait_finished(self, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until every job that was accepted so far has finished."""
 
-        def so() -> bool:
-            self.book.read()
-            return not self.book.missing
+        def is_satisfied() -> bool:
+            self.logs.read()
+            return not self.logs.missing
 
-        await self.until(so, "accepted jobs did not finish", patience_s)
+        await self.until(is_satisfied, "accepted jobs did not finish", timeout_s)
 
-    def judge(self, *, enqueuers_faulted: bool = True) -> Judgement:
+    def check_logs(self, *, enqueuers_faulted: bool = True) -> CheckResult:
         """Check the logs so far against the guarantees, and return the result."""
-        self.book.read()
-        return judge(self.book, self.faults, enqueuers_faulted)
+        self.logs.read()
+        return check_logs(self.logs, self.faults, enqueuers_faulted)
 
-    def check(self, *, ended: bool = True, enqueuers_faulted: bool = True) -> Judgement:
+    def check(self, *, ended: bool = True, enqueuers_faulted: bool = True) -> CheckResult:
         """Check the logs, and raise on a violation. If `ended` is true, every accepted job must have finished.
 
         Raises:
             TrialFailed: A guarantee was violated.
         """
-        judgement = self.judge(enqueuers_faulted=enqueuers_faulted)
+        result = self.check_logs(enqueuers_faulted=enqueuers_faulted)
         if not ended:
-            judgement.lost.clear()
-        if judgement.wrong:
-            raise Failed("\n".join([*judgement.wrong, *self.history[-40:], *self.words()]))
-        return judgement
+            result.lost.clear()
+        if result.violations:
+            raise TrialFailed("\n".join([*result.violations, *self.history[-40:], *self.last_stderr_lines()]))
+        return result
 
 
 @contextlib.asynccontextmanager
-async def herd(tasks: Iterable[str] = ("work",), **settings: Any) -> AsyncGenerator[Herd]:
+async def supervise(tasks: Iterable[str] = ("work",), **settings: Any) -> AsyncGenerator[Supervisor]:
     """Provide a supervisor without processes. Its files are kept if the trial raises an exception."""
-    with workplace("chaos") as folder:
+    with trial_directory("chaos") as folder:
         (folder / "runtime").mkdir(mode=0o700)
-        made = Herd(folder, tasks, {"cluster": "chaos", "drain_timeout": 20, "profile": "lan", **settings})
+        supervisor = Supervisor(folder, tasks, {"cluster": "chaos", "drain_timeout": 20, "profile": "lan", **settings})
         try:
-            yield made
+            yield supervisor
         finally:
-            await made.close()
+            await supervisor.close()

@@ -22,43 +22,43 @@ import zhero
 from .run_log import LogWriter
 
 LINE_MAX_BYTES = 1024 * 1024
-pen: LogWriter
+writer: LogWriter
 """The log writer of this process, which the tasks use."""
 
 
-async def write_down(ms: float) -> None:
+async def logged_run(ms: float) -> None:
     """Sleep for `ms` milliseconds, and record the start and the end in the run log."""
-    it = zhero.current()
-    pen.started(it.task, it.job_id, it.number, it.token)
+    context = zhero.current()
+    writer.started(context.task, context.job_id, context.number, context.token)
     if ms:
         await asyncio.sleep(ms / 1000)
-    pen.ended(it.task, it.job_id, it.number, it.token)
+    writer.ended(context.task, context.job_id, context.number, context.token)
 
 
 @zhero.task(announce=False)
 async def work(ms: float = 0) -> None:
-    await write_down(ms)
+    await logged_run(ms)
 
 
 @zhero.task(announce=False)
 async def other(ms: float = 0) -> None:
     """Do the same work as `work`, under a second task name."""
-    await write_down(ms)
+    await logged_run(ms)
 
 
 @zhero.task(announce=False, frequency=1000)
 async def tick() -> None:
-    await write_down(20)
+    await logged_run(20)
 
 
 @zhero.task(announce=False, frequency=100)
 async def quick_tick() -> None:
-    await write_down(0)
+    await logged_run(0)
 
 
 @zhero.task(announce=False, scope="all")
 async def everywhere(ms: float = 0) -> str:
-    await write_down(ms)
+    await logged_run(ms)
     node: zhero.Node = zhero.current().node
     return node.name
 
@@ -66,10 +66,10 @@ async def everywhere(ms: float = 0) -> str:
 @zhero.task(announce=False)
 async def block(seconds: float, in_c: bool = False) -> None:
     """Block the event loop. With `in_c`, also hold the GIL, so that no other thread runs."""
-    it = zhero.current()
-    pen.started(it.task, it.job_id, it.number, it.token)
+    context = zhero.current()
+    writer.started(context.task, context.job_id, context.number, context.token)
     block_loop(seconds, in_c)
-    pen.ended(it.task, it.job_id, it.number, it.token)
+    writer.ended(context.task, context.job_id, context.number, context.token)
 
 
 def block_loop(seconds: float, in_c: bool) -> None:
@@ -81,7 +81,7 @@ def block_loop(seconds: float, in_c: bool) -> None:
         pass
 
 
-TASKS = {it.name: it for it in (work, other, tick, quick_tick, everywhere, block)}
+TASKS = {item.name: item for item in (work, other, tick, quick_tick, everywhere, block)}
 
 
 class Member:
@@ -90,34 +90,34 @@ class Member:
     def __init__(self, node: zhero.Node) -> None:
         self._node = node
         self._loads: list[asyncio.Task[None]] = []
-        self._rests = False
+        self._is_load_stopped = False
 
     async def enqueue(self, task: str, params: dict[str, Any], run_in: float = 0.0, priority: int = 0) -> str | None:
         """Enqueue one job, and return its id, or None if it was not accepted for certain."""
-        asked_at_s = time.monotonic()
+        called_at_s = time.monotonic()
         try:
             job = await self._node.enqueue(task, params, run_in=run_in or None, priority=priority)
         except zhero.NotAccepted as error:
-            pen.unsure(task, [error.job_id], asked_at_s, run_in)
+            writer.unsure(task, [error.job_id], called_at_s, run_in)
             return None
         except zhero.ZheroError as error:
-            pen.refused(task, f"{type(error).__name__}: {error}", asked_at_s)
+            writer.refused(task, f"{type(error).__name__}: {error}", called_at_s)
             return None
-        pen.accepted(task, [job.id], asked_at_s, run_in)
+        writer.accepted(task, [job.id], called_at_s, run_in)
         return job.id
 
     async def enqueue_many(self, task: str, params: dict[str, Any], count: int) -> int:
         """Enqueue `count` jobs as one batch, and return how many were accepted."""
-        asked_at_s = time.monotonic()
+        called_at_s = time.monotonic()
         try:
             jobs = await self._node.enqueue_many(task, [params] * count)
         except zhero.NotAccepted as error:
-            pen.unsure(task, error.job_ids, asked_at_s)
+            writer.unsure(task, error.job_ids, called_at_s)
             return 0
         except zhero.ZheroError as error:
-            pen.refused(task, f"{type(error).__name__}: {error}", asked_at_s)
+            writer.refused(task, f"{type(error).__name__}: {error}", called_at_s)
             return 0
-        pen.accepted(task, [job.id for job in jobs], asked_at_s)
+        writer.accepted(task, [job.id for job in jobs], called_at_s)
         return len(jobs)
 
     async def delayed(self, task: str, params: dict[str, Any], count: int, first: float, last: float) -> int:
@@ -125,24 +125,24 @@ class Member:
         step = (last - first) / max(1, count - 1)
         ids: list[str | None] = []
         for begin in range(0, count, 100):
-            some = range(begin, min(begin + 100, count))
-            ids += await asyncio.gather(*(self.enqueue(task, params, run_in=first + step * it) for it in some))
-        return sum(it is not None for it in ids)
+            numbers = range(begin, min(begin + 100, count))
+            ids += await asyncio.gather(*(self.enqueue(task, params, run_in=first + step * item) for item in numbers))
+        return sum(item is not None for item in ids)
 
     async def load(self, task: str, params: dict[str, Any], gap: float, at_once: int = 1) -> None:
         """Start `at_once` callers that each enqueue a job every `gap` seconds, until `stop_load` is called."""
 
         async def caller() -> None:
-            while not self._rests:
+            while not self._is_load_stopped:
                 await self.enqueue(task, params)
                 await asyncio.sleep(gap)
 
-        self._rests = False
+        self._is_load_stopped = False
         self._loads += [asyncio.create_task(caller()) for _ in range(at_once)]
 
     async def stop_load(self) -> None:
         """Stop the callers that `load` started, and wait for their last enqueue calls."""
-        self._rests = True
+        self._is_load_stopped = True
         await asyncio.gather(*self._loads)
         self._loads.clear()
 
@@ -151,10 +151,10 @@ class Member:
         members = self._node.members()
         owner = self._node.owner
         return {
-            "alive": sorted(it.name for it in members if it.standing == "alive" and not it.lagging),
-            "tasks": min(len(it.tasks) for it in members if it.standing == "alive"),
+            "alive": sorted(item.name for item in members if item.standing == "alive" and not item.lagging),
+            "tasks": min(len(item.tasks) for item in members if item.standing == "alive"),
             "owner": owner.name if owner is not None else None,
-            "degraded": sum(it.degraded for it in members if it.is_me),
+            "degraded": sum(item.degraded for item in members if item.is_me),
         }
 
     async def queues(self) -> dict[str, int]:
@@ -163,8 +163,8 @@ class Member:
 
     async def outcomes(self, job: str, timeout: float) -> dict[str, str]:
         """Wait for a broadcast job, and return its status by member name."""
-        told: zhero.Outcomes[str] = await self._node.result(job, timeout)
-        return {name: it.status for name, it in told.items()}
+        outcomes: zhero.Outcomes[str] = await self._node.result(job, timeout)
+        return {name: item.status for name, item in outcomes.items()}
 
     async def block_loop(self, seconds: float, in_c: bool = False) -> None:
         """Block this process's event loop just after the reply is sent. With `in_c`, block all its threads."""
@@ -173,40 +173,40 @@ class Member:
 
 async def serve(name: str, folder: str, settings: dict[str, Any], tasks: list[str]) -> None:
     """Run a node and execute commands until stdin closes."""
-    global pen
-    pen = LogWriter(Path(folder), name)
+    global writer
+    writer = LogWriter(Path(folder), name)
     lines = asyncio.StreamReader(LINE_MAX_BYTES)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     settings = {"data_dir": "none", "runtime_dir": Path(folder, "runtime"), **settings}
-    node = zhero.Node([TASKS[it] for it in tasks], name=name, **settings)
-    doing: set[asyncio.Task[None]] = set()
+    node = zhero.Node([TASKS[item] for item in tasks], name=name, **settings)
+    commands: set[asyncio.Task[None]] = set()
     async with node:
         member = Member(node)
-        view = next(it for it in node.members() if it.is_me)
-        _tell([0, {"id": view.id, "endpoint": view.endpoint}])
+        view = next(item for item in node.members() if item.is_me)
+        _write_reply([0, {"id": view.id, "endpoint": view.endpoint}])
         while line := await lines.readline():
-            number, what, arguments = json.loads(line)
-            if what == "leave":
+            number, command, arguments = json.loads(line)
+            if command == "leave":
                 await member.stop_load()
-                _tell([number, await node.aclose()])
+                _write_reply([number, await node.aclose()])
                 return
-            task = asyncio.create_task(_do(number, getattr(member, what), arguments))
-            doing.add(task)
-            task.add_done_callback(doing.discard)
+            task = asyncio.create_task(_execute(number, getattr(member, command), arguments))
+            commands.add(task)
+            task.add_done_callback(commands.discard)
         await node.aclose(0)  # the supervisor is gone, so do not wait for running jobs
 
 
-async def _do(number: int, what: Callable[..., Awaitable[Any]], arguments: dict[str, Any]) -> None:
+async def _execute(number: int, command: Callable[..., Awaitable[Any]], arguments: dict[str, Any]) -> None:
     try:
-        answer: Any = await what(**arguments)
+        answer: Any = await command(**arguments)
     except (zhero.ZheroError, TimeoutError) as error:
         answer = {"error": f"{type(error).__name__}: {error}"}
-    _tell([number, answer])
+    _write_reply([number, answer])
 
 
-def _tell(what: list[Any]) -> None:
+def _write_reply(reply: list[Any]) -> None:
     try:
-        print(json.dumps(what), flush=True)
+        print(json.dumps(reply), flush=True)
     except OSError:  # the supervisor is gone, so stdin will close too
         pass
 

@@ -26,8 +26,8 @@ import zhero
 from zhero.cluster.secrets import generate
 from zhero.core.limits import PROFILES
 
-from .herd import PATIENCE_S, ROOT, Failed, Patience, verdict, workplace
-from .run_log import LogWriter, Reader, judge
+from .herd import ROOT, TIMEOUT_S, Timeout, TrialFailed, run_trial, trial_directory
+from .run_log import LogReader, LogWriter, check_logs
 
 NODES = 3
 CLIENTS = 4
@@ -35,7 +35,7 @@ PAUSE_S = 0.02
 """Pause between two enqueue calls of one client."""
 CLIENT_S = 10.0
 CLUSTER = "rolling"
-LOOK_S = 0.05
+POLL_S = 0.05
 TASKS = """
 import asyncio, os, pathlib
 import zhero
@@ -57,7 +57,7 @@ async def tick() -> None:
 
 
 @dataclass(slots=True)
-class Rolled:
+class RotationResult:
     """The result of a secret rotation trial.
 
     Attributes:
@@ -74,17 +74,17 @@ class Rolled:
     waited_s: float = 0.0
     enqueue_s: float = 0.0
     slowest: str = ""
-    wrong: list[str] = field(default_factory=list[str])
+    violations: list[str] = field(default_factory=list[str])
 
-    def line(self) -> str:
+    def summary(self) -> str:
         """Return a one-line summary."""
-        came = f"{self.accepted} accepted, {self.unsure} unsure, {self.refused} refused, {self.unanswered} unanswered"
-        most = f"longest stall {self.stall_s:.2f} s, wait {self.waited_s:.2f} s, enqueue {self.enqueue_s:.2f} s"
-        wrong = "; ".join(self.wrong) or "0 lost, 0 repeated"
-        return f"{self.rounds} rounds: {came}; {most} (of {self.slowest}); {wrong}"
+        counts = f"{self.accepted} accepted, {self.unsure} unsure, {self.refused} refused, {self.unanswered} unanswered"
+        maximums = f"longest stall {self.stall_s:.2f} s, wait {self.waited_s:.2f} s, enqueue {self.enqueue_s:.2f} s"
+        violations = "; ".join(self.violations) or "0 lost, 0 repeated"
+        return f"{self.rounds} rounds: {counts}; {maximums} (of {self.slowest}); {violations}"
 
 
-class Rolling:
+class ProcessCluster:
     """A cluster of `zhero run` processes, and the clients that enqueue jobs into it.
 
     Args:
@@ -112,11 +112,11 @@ class Rolling:
         self._nodes: dict[int, asyncio.subprocess.Process] = {}
         self._names: dict[int, str] = {}  # process names are never reused
         self._count = 0
-        self._enough = False
+        self._is_load_stopped = False
         self.secrets: tuple[str, ...] = ()
         self.secret: list[str] | None = None
-        self._pen = LogWriter(folder, "clients")
-        self.rolled = Rolled(0)
+        self._writer = LogWriter(folder, "clients")
+        self.result = RotationResult(0)
         (folder / "runtime").mkdir(mode=0o700)
         (folder / "rolling_tasks.py").write_text(TASKS)
 
@@ -154,12 +154,12 @@ class Rolling:
         process = self._nodes[number]
         process.send_signal(signal.SIGTERM)
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 code = await process.wait()
         except TimeoutError:
-            raise Failed(f"n{number} did not exit\n{self.words(number)}") from None
+            raise TrialFailed(f"n{number} did not exit\n{self.last_log_lines(number)}") from None
         if code:
-            raise Failed(f"n{number} exited with {code}\n{self.words(number)}")
+            raise TrialFailed(f"n{number} exited with {code}\n{self.last_log_lines(number)}")
 
     async def kill_all(self) -> list[str]:
         """Send SIGKILL to all nodes at once, wait until they exit, and return the process names.
@@ -179,20 +179,20 @@ class Rolling:
         if process.returncode is None:
             process.kill()
         if await process.wait() != -signal.SIGKILL:
-            raise Failed(f"n{number} had already exited\n{self.words(number)}")
+            raise TrialFailed(f"n{number} had already exited\n{self.last_log_lines(number)}")
         return self._names[number]
 
     def pid(self, number: int) -> int:
         """Return the process id of node `number`."""
         return self._nodes[number].pid
 
-    def words(self, number: int) -> str:
+    def last_log_lines(self, number: int) -> str:
         """Return the last lines of the log of node `number`."""
         return "\n".join((self._folder / f"log-{number}").read_text(errors="replace").splitlines()[-15:])
 
     async def close(self) -> None:
         """Stop the clients and kill all remaining nodes."""
-        self._enough = True
+        self._is_load_stopped = True
         for process in self._nodes.values():
             if process.returncode is None:
                 process.kill()
@@ -201,99 +201,105 @@ class Rolling:
     def client(self) -> zhero.Client:
         return zhero.Client(CLUSTER, runtime_dir=self._folder / "runtime", timeout=CLIENT_S, secret=self.secret)
 
-    async def whole(self, count: int) -> None:
+    async def wait_healthy(self, count: int) -> None:
         """Wait until `count` nodes are alive, have an owner, and are fully replicated.
 
         Raises:
             TrialFailed: The timeout expired.
         """
-        patience, shown = Patience(), ""
-        while not patience.is_over():
+        timeout, shown = Timeout(), ""
+        while not timeout.has_expired():
             with contextlib.suppress(zhero.ZheroError):
-                async with self.client() as one:
-                    status = await one.status()
-                    alive = [it.name for it in status.members if it.standing == "alive" and it.tasks and it.answered]
+                async with self.client() as client:
+                    status = await client.status()
+                    alive = [
+                        member.name
+                        for member in status.members
+                        if member.standing == "alive" and member.tasks and member.answered
+                    ]
                     shown = f"{sorted(alive)} owner={status.owner and status.owner.name} degraded={status.degraded}"
                     if len(alive) == count and status.owner and not status.degraded and not status.silent:
                         return
-            await asyncio.sleep(LOOK_S)
-        said = (f"--- n{number}\n{self.words(number)}" for number in self._nodes)
-        raise Failed("\n".join([f"{count} nodes did not become healthy: {shown}", *said]))
+            await asyncio.sleep(POLL_S)
+        logs = (f"--- n{number}\n{self.last_log_lines(number)}" for number in self._nodes)
+        raise TrialFailed("\n".join([f"{count} nodes did not become healthy: {shown}", *logs]))
 
     # --- load -----------------------------------------------------------------------------------------------------
 
     async def enqueue(self, seed: int) -> None:
         """Run one client that enqueues until `end_load` is called. It reconnects when the secret changes."""
-        chance = random.Random(seed)
-        while not self._enough:
+        rng = random.Random(seed)
+        while not self._is_load_stopped:
             with contextlib.suppress(zhero.NotReached):
                 secret = self.secret
-                async with self.client() as one:
-                    while not self._enough and secret == self.secret:
-                        await self._enqueue_one(one, chance)
+                async with self.client() as client:
+                    while not self._is_load_stopped and secret == self.secret:
+                        await self._enqueue_one(client, rng)
                         await asyncio.sleep(PAUSE_S)
 
-    async def _enqueue_one(self, one: zhero.Client, chance: random.Random) -> None:
-        run_in = chance.choice((0.0, 0.0, 0.0, chance.uniform(0.2, 3.0)))
-        ms, asked_at_s = chance.choice((0, 0, 5, 30, 300)), time.monotonic()
+    async def _enqueue_one(self, client: zhero.Client, rng: random.Random) -> None:
+        run_in = rng.choice((0.0, 0.0, 0.0, rng.uniform(0.2, 3.0)))
+        ms, called_at_s = rng.choice((0, 0, 5, 30, 300)), time.monotonic()
         try:
-            job = await one.enqueue("note", {"ms": ms}, run_in=run_in or None)
+            job = await client.enqueue("note", {"ms": ms}, run_in=run_in or None)
         except zhero.NotAccepted as error:
-            self.rolled.unsure += 1
-            self._pen.unsure("note", [error.job_id], asked_at_s, run_in)
+            self.result.unsure += 1
+            self._writer.unsure("note", [error.job_id], called_at_s, run_in)
         except zhero.NotReached:  # the node has exited, and may or may not have accepted the job
-            self.rolled.unanswered += 1
+            self.result.unanswered += 1
         except zhero.ZheroError as error:
-            self.rolled.refused += 1
-            self._pen.refused("note", f"{type(error).__name__}: {error}", asked_at_s)
+            self.result.refused += 1
+            self._writer.refused("note", f"{type(error).__name__}: {error}", called_at_s)
         else:
-            self._pen.accepted("note", [job.id], asked_at_s, run_in)
-            self.rolled.enqueue_s = max(self.rolled.enqueue_s, time.monotonic() - asked_at_s)
+            self._writer.accepted("note", [job.id], called_at_s, run_in)
+            self.result.enqueue_s = max(self.result.enqueue_s, time.monotonic() - called_at_s)
 
     def end_load(self) -> None:
-        self._enough = True
+        self._is_load_stopped = True
 
 
-async def roll(rounds: int, profile: str = "fast", *, nodes: int = NODES, loud: bool = False) -> Rolled:
+async def rotate_secret(
+    rounds: int, profile: str = "fast", *, nodes: int = NODES, verbose: bool = False
+) -> RotationResult:
     """Rotate the secret `rounds` times under load.
 
     Raises:
         Failed: a node did not exit cleanly, or the cluster did not recover.
     """
     steps = list(rotation(rounds))
-    rolled = Rolled(len(steps) - 1)
-    with workplace("rolling", rolled) as folder:
-        it = Rolling(folder, profile)
-        it.rolled = rolled
+    result = RotationResult(len(steps) - 1)
+    with trial_directory("rolling", result) as folder:
+        cluster = ProcessCluster(folder, profile)
+        cluster.result = result
         clients: list[asyncio.Task[None]] = []
         try:
-            it.secrets, it.secret = steps[0]
+            cluster.secrets, cluster.secret = steps[0]
             for number in range(nodes):
-                await it.start(number)
-            await it.whole(nodes)
-            began_s = time.monotonic()
-            clients = [asyncio.create_task(it.enqueue(number)) for number in range(CLIENTS)]
-            for number_of_round, (it.secrets, it.secret) in enumerate(steps[1:]):
+                await cluster.start(number)
+            await cluster.wait_healthy(nodes)
+            started_at_s = time.monotonic()
+            clients = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
+            for number_of_round, (cluster.secrets, cluster.secret) in enumerate(steps[1:]):
                 for number in range(nodes):
-                    await it.stop(number)
-                    await it.start(number)
-                    await it.whole(nodes)
-                if loud:
-                    seen = Reader(folder).read()
+                    await cluster.stop(number)
+                    await cluster.start(number)
+                    await cluster.wait_healthy(nodes)
+                if verbose:
+                    seen = LogReader(folder).read()
                     print(f"round {number_of_round + 1}: {len(seen.accepted)} accepted so far", flush=True)
-            it.end_load()
+            cluster.end_load()
             ended_s = time.monotonic()
             await asyncio.gather(*clients)
-            book = Reader(folder)
-            patience = Patience()
-            while book.read().missing and not patience.is_over():
-                await asyncio.sleep(LOOK_S)
+            logs = LogReader(folder)
+            timeout = Timeout()
+            while logs.read().missing and not timeout.has_expired():
+                await asyncio.sleep(POLL_S)
         finally:
-            it.end_load()
+            cluster.end_load()
             await asyncio.gather(*clients, return_exceptions=True)
-            await it.close()
-        _judge(rolled, book, began_s, ended_s)
-    return rolled
+            await cluster.close()
+        _check_logs(result, logs, started_at_s, ended_s)
+    return result
 
 
 def rotation(times: int) -> Iterator[tuple[tuple[str, ...], list[str] | None]]:
@@ -308,21 +314,19 @@ def rotation(times: int) -> Iterator[tuple[tuple[str, ...], list[str] | None]]:
         old = new
 
 
-def _judge(rolled: Rolled, book: Reader, began_s: float, ended_s: float) -> None:
-    judgement = judge(book.read(), {}, enqueuers_faulted=rolled.unanswered > 0)
-    rolled.accepted, rolled.wrong = judgement.accepted, judgement.wrong
-    if judgement.repeated:
-        rolled.wrong.append(f"repeated: {judgement.repeated}")
-    starts = [began_s, *(run.at_s for run in book.starts() if began_s < run.at_s < ended_s), ended_s]
-    rolled.stall_s = max(later - earlier for earlier, later in itertools.pairwise(starts))
-    for job, told in book.accepted.items():
-        runs = book.runs[job]
-        waited_s = runs[0].at_s - told.asked_at_s - told.run_in_s if runs else 0.0
-        if waited_s > rolled.waited_s:
-            rolled.waited_s = waited_s
-            rolled.slowest = (
-                f"{job}, due in {told.run_in_s:.2f} s, at {told.asked_at_s - began_s:.2f} s, ran at {runs[0].node}"
-            )
+def _check_logs(result: RotationResult, logs: LogReader, started_at_s: float, ended_s: float) -> None:
+    checked = check_logs(logs.read(), {}, enqueuers_faulted=result.unanswered > 0)
+    result.accepted, result.violations = checked.accepted, checked.violations
+    if checked.repeated:
+        result.violations.append(f"repeated: {checked.repeated}")
+    starts = [started_at_s, *(run.at_s for run in logs.starts() if started_at_s < run.at_s < ended_s), ended_s]
+    result.stall_s = max(later - earlier for earlier, later in itertools.pairwise(starts))
+    for job, record in logs.accepted.items():
+        runs = logs.runs[job]
+        waited_s = runs[0].at_s - record.called_at_s - record.run_in_s if runs else 0.0
+        if waited_s > result.waited_s:
+            result.waited_s = waited_s
+            result.slowest = f"{job}, due in {record.run_in_s:.2f} s, at {record.called_at_s - started_at_s:.2f} s, ran at {runs[0].node}"
 
 
 def main() -> int:
@@ -335,7 +339,7 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, default=NODES)
     parser.add_argument("--profile", choices=PROFILES, default="fast")
     args = parser.parse_args()
-    return verdict(roll(args.rounds, args.profile, nodes=args.nodes, loud=True))
+    return run_trial(rotate_secret(args.rounds, args.profile, nodes=args.nodes, verbose=True))
 
 
 if __name__ == "__main__":

@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-BOOK = "runs"
-RECEIPTS = "enqueues"
-TOLD_S = 1.0
+RUN_LOG = "runs"
+ENQUEUE_LOG = "enqueues"
+REPORT_DELAY_S = 1.0
 """Time after the end of a run during which its result may not have reached any other node."""
 
 
@@ -40,14 +40,14 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class EnqueueRecord:
     """A job whose enqueue call succeeded. It must not start earlier than `run_in_s` after `called_at_s`."""
 
     job: str
     task: str
-    by: str
-    asked_at_s: float
-    told_at_s: float
+    enqueuer: str
+    called_at_s: float
+    returned_at_s: float
     run_in_s: float
 
 
@@ -61,43 +61,43 @@ class LogWriter:
 
     def __init__(self, folder: Path, name: str) -> None:
         self._name = name
-        self._book, self._receipts = (_opened(folder / file) for file in (BOOK, RECEIPTS))
+        self._run_log, self._enqueue_log = (_open_for_append(folder / file) for file in (RUN_LOG, ENQUEUE_LOG))
 
     def started(self, task: str, job: str, number: int, token: tuple[int, int]) -> None:
         """Record the start of a run."""
-        self._run("start", task, job, number, token)
+        self._write_run("start", task, job, number, token)
 
     def ended(self, task: str, job: str, number: int, token: tuple[int, int]) -> None:
         """Record the end of a run."""
-        self._run("end", task, job, number, token)
+        self._write_run("end", task, job, number, token)
 
-    def _run(self, what: str, task: str, job: str, number: int, token: tuple[int, int]) -> None:
-        line = f"{what} {task} {job} {self._name} {number} {token[0]} {token[1]} {time.monotonic():.6f}\n"
-        os.write(self._book, line.encode())
+    def _write_run(self, kind: str, task: str, job: str, number: int, token: tuple[int, int]) -> None:
+        line = f"{kind} {task} {job} {self._name} {number} {token[0]} {token[1]} {time.monotonic():.6f}\n"
+        os.write(self._run_log, line.encode())
 
-    def accepted(self, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float = 0.0) -> None:
+    def accepted(self, task: str, jobs: Iterable[str], called_at_s: float, run_in_s: float = 0.0) -> None:
         """Record the jobs that one enqueue call accepted."""
-        self._tell("accepted", task, jobs, asked_at_s, run_in_s)
+        self._write_enqueues("accepted", task, jobs, called_at_s, run_in_s)
 
-    def unsure(self, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float = 0.0) -> None:
+    def unsure(self, task: str, jobs: Iterable[str], called_at_s: float, run_in_s: float = 0.0) -> None:
         """Record jobs whose enqueue raised `NotAccepted`, so that they may or may not run."""
-        self._tell("unsure", task, jobs, asked_at_s, run_in_s)
+        self._write_enqueues("unsure", task, jobs, called_at_s, run_in_s)
 
-    def refused(self, task: str, why: str, asked_at_s: float) -> None:
+    def refused(self, task: str, reason: str, called_at_s: float) -> None:
         """Record that an enqueue call raised an error."""
-        self._tell("refused", task, ["_".join(why.split()) or "-"], asked_at_s, 0.0)
+        self._write_enqueues("refused", task, ["_".join(reason.split()) or "-"], called_at_s, 0.0)
 
-    def _tell(self, what: str, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float) -> None:
-        tail = f"{self._name} {asked_at_s:.6f} {time.monotonic():.6f} {run_in_s:.3f}"
-        os.write(self._receipts, "".join(f"{what} {task} {job} {tail}\n" for job in jobs).encode())
+    def _write_enqueues(self, kind: str, task: str, jobs: Iterable[str], called_at_s: float, run_in_s: float) -> None:
+        tail = f"{self._name} {called_at_s:.6f} {time.monotonic():.6f} {run_in_s:.3f}"
+        os.write(self._enqueue_log, "".join(f"{kind} {task} {job} {tail}\n" for job in jobs).encode())
 
 
-def _opened(file: Path) -> int:
+def _open_for_append(file: Path) -> int:
     return os.open(file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
 
 @dataclass(slots=True)
-class Reader:
+class LogReader:
     """The contents of both logs so far. Call `read` to load new lines.
 
     Attributes:
@@ -111,57 +111,59 @@ class Reader:
     folder: Path
     runs: dict[str, list[Run]] = field(default_factory=lambda: defaultdict[str, list[Run]](list))
     ends: dict[str, dict[str, float]] = field(default_factory=lambda: defaultdict[str, dict[str, float]](dict))
-    accepted: dict[str, Receipt] = field(default_factory=dict[str, Receipt])
+    accepted: dict[str, EnqueueRecord] = field(default_factory=dict[str, EnqueueRecord])
     unsure: set[str] = field(default_factory=set[str])
     refused: list[str] = field(default_factory=list[str])
-    _places: dict[str, int] = field(default_factory=lambda: {BOOK: 0, RECEIPTS: 0})
-    _open: set[str] = field(default_factory=set[str])
+    _offsets: dict[str, int] = field(default_factory=lambda: {RUN_LOG: 0, ENQUEUE_LOG: 0})
+    _unfinished: set[str] = field(default_factory=set[str])
 
-    def read(self) -> Reader:
+    def read(self) -> LogReader:
         """Load the lines that were written since the last call, and return this reader."""
-        for words in self._new(BOOK):
-            what, task, job, node, number, epoch, attempt, at_s = words
-            if what == "start":
+        for fields in self._new_lines(RUN_LOG):
+            kind, task, job, node, number, epoch, attempt, at_s = fields
+            if kind == "start":
                 run = Run(job, task, node, int(number), (int(epoch), int(attempt)), float(at_s))
                 self.runs[job].append(run)
             else:
                 self.ends[job][node] = float(at_s)
-                self._open.discard(job)
-        for what, task, job, by, asked, told, run_in in self._new(RECEIPTS):
-            if what == "accepted":
-                self.accepted[job] = Receipt(job, task, by, float(asked), float(told), float(run_in))
+                self._unfinished.discard(job)
+        for kind, task, job, enqueuer, called_at, returned_at, run_in in self._new_lines(ENQUEUE_LOG):
+            if kind == "accepted":
+                self.accepted[job] = EnqueueRecord(
+                    job, task, enqueuer, float(called_at), float(returned_at), float(run_in)
+                )
                 if job not in self.ends:
-                    self._open.add(job)
-            elif what == "unsure":
+                    self._unfinished.add(job)
+            elif kind == "unsure":
                 self.unsure.add(job)
             else:
                 self.refused.append(job)
         return self
 
-    def has_begun(self, count: int) -> bool:
+    def has_started(self, count: int) -> bool:
         """Return whether at least `count` jobs have started."""
         return len(self.read().runs) >= count
 
-    def _new(self, name: str) -> Iterable[list[str]]:
+    def _new_lines(self, name: str) -> Iterable[list[str]]:
         file = self.folder / name
         if not file.exists():
             return
         with file.open("rb") as opened:
-            opened.seek(self._places[name])
+            opened.seek(self._offsets[name])
             data = opened.read()
         data = data[: data.rfind(b"\n") + 1]
-        self._places[name] += len(data)
+        self._offsets[name] += len(data)
         for line in data.decode().splitlines():
             yield line.split()
 
     @property
     def missing(self) -> Collection[str]:
         """The accepted jobs that have not finished."""
-        return self._open
+        return self._unfinished
 
     def starts(self) -> list[Run]:
         """Return all runs, sorted by start time."""
-        return sorted((run for runs in self.runs.values() for run in runs), key=lambda it: it.at_s)
+        return sorted((run for runs in self.runs.values() for run in runs), key=lambda item: item.at_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,13 +173,13 @@ class Fault:
     since_s: float
     until_s: float = inf
 
-    def explains(self, run: Run, ended_s: float) -> bool:
+    def justifies(self, run: Run, ended_s: float) -> bool:
         """Return whether this fault justifies repeating `run`, which was in progress or not yet reported."""
-        return run.at_s <= self.until_s + TOLD_S and ended_s >= self.since_s - TOLD_S
+        return run.at_s <= self.until_s + REPORT_DELAY_S and ended_s >= self.since_s - REPORT_DELAY_S
 
 
 @dataclass(slots=True)
-class Judgement:
+class CheckResult:
     """The result of checking the logs. The trial has passed if `violations` is empty.
 
     Attributes:
@@ -199,14 +201,14 @@ class Judgement:
     unknown: list[str]
 
     @property
-    def wrong(self) -> list[str]:
+    def violations(self) -> list[str]:
         """A description of each kind of violated guarantee."""
         kinds = {"lost": self.lost, "twice": self.twice, "early": self.early, "stale": self.stale}
         kinds["unknown"] = self.unknown
-        return [f"{kind}: {len(them)}, first {them[0]}" for kind, them in kinds.items() if them]
+        return [f"{kind}: {len(jobs)}, first {jobs[0]}" for kind, jobs in kinds.items() if jobs]
 
 
-def judge(reader: Reader, faults: Mapping[str, Sequence[Fault]], enqueuers_faulted: bool) -> Judgement:
+def check_logs(reader: LogReader, faults: Mapping[str, Sequence[Fault]], enqueuers_faulted: bool) -> CheckResult:
     """Check the recorded runs against zhero's guarantees.
 
     Args:
@@ -222,22 +224,22 @@ def judge(reader: Reader, faults: Mapping[str, Sequence[Fault]], enqueuers_fault
     unknown: list[str] = []
     for job, runs in reader.runs.items():
         ended_s = reader.ends.get(job, {})
-        well = [
+        unjustified = [
             run
             for run in runs
-            if not any(it.explains(run, ended_s.get(run.node, inf)) for it in faults.get(run.node, ()))
+            if not any(item.justifies(run, ended_s.get(run.node, inf)) for item in faults.get(run.node, ()))
         ]
-        if len(well) > 1 or len({run.node for run in runs}) < len(runs):
-            twice.append(f"{job} {[(it.node, it.token, round(it.at_s, 3)) for it in runs]}")
+        if len(unjustified) > 1 or len({run.node for run in runs}) < len(runs):
+            twice.append(f"{job} {[(item.node, item.token, round(item.at_s, 3)) for item in runs]}")
         elif len(runs) > 1:
             repeated += len(runs) - 1
-        tokens = [run.token for run in sorted(well, key=lambda it: it.at_s)]
+        tokens = [run.token for run in sorted(unjustified, key=lambda item: item.at_s)]
         if len(runs) > 1 and (len({run.token for run in runs}) < len(runs) or tokens != sorted(tokens)):
-            stale.append(f"{job} {[(it.node, it.token) for it in runs]}")
-        receipt = reader.accepted.get(job)
-        if receipt is not None:
-            if runs[0].at_s < receipt.asked_at_s + receipt.run_in_s:
-                early.append(f"{job} {runs[0].at_s - receipt.asked_at_s - receipt.run_in_s:.4f} s")
+            stale.append(f"{job} {[(item.node, item.token) for item in runs]}")
+        record = reader.accepted.get(job)
+        if record is not None:
+            if runs[0].at_s < record.called_at_s + record.run_in_s:
+                early.append(f"{job} {runs[0].at_s - record.called_at_s - record.run_in_s:.4f} s")
         elif not runs[0].number and job not in reader.unsure and not enqueuers_faulted:
             unknown.append(job)
-    return Judgement(len(reader.accepted), repeated, sorted(reader.missing), twice, early, stale, unknown)
+    return CheckResult(len(reader.accepted), repeated, sorted(reader.missing), twice, early, stale, unknown)

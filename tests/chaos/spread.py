@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from .herd import Child, Failed, Herd, herd
+from .herd import Child, Supervisor, TrialFailed, supervise
 
 JOBS = 300
 JOB_MS = 10
@@ -22,7 +22,7 @@ EVEN = (0.25, 0.42)
 """The smallest and largest fraction of the jobs that each of three equal nodes may run."""
 TOLERANCE = 0.25
 """Maximum relative deviation of a node's share of the jobs from its share of the slots."""
-ROUNDS_SEEN = 30
+OCCURRENCES_COUNT = 30
 PROMPT_S = 0.2
 """Time within which an immediate job and a due job must start during a flood."""
 FLOOD_JOBS = 4_000
@@ -32,7 +32,7 @@ BACKLOG = 4_000
 
 
 @dataclass(slots=True)
-class Spread:
+class DistributionResult:
     """The measurements of a distribution trial.
 
     Attributes:
@@ -43,208 +43,216 @@ class Spread:
 
     values: list[float] = field(default_factory=list[float])
     jobs: int = 0
-    beyond: int = 0
+    out_of_bounds: int = 0
 
-    def total(self, of: Herd) -> None:
+    def total(self, supervisor: Supervisor) -> None:
         """Check the logs of the whole trial, in which only a kill may cause a job to run twice."""
-        judgement = of.check(enqueuers_faulted=False)
-        if judgement.repeated and not of.faults:
-            raise Failed(f"{judgement.repeated} runs were repeated without a fault")
-        self.jobs = judgement.accepted
+        checked = supervisor.check(enqueuers_faulted=False)
+        if checked.repeated and not supervisor.faults:
+            raise TrialFailed(f"{checked.repeated} runs were repeated without a fault")
+        self.jobs = checked.accepted
 
 
-def counted(of: Herd, jobs: Iterable[str]) -> Counter[str]:
+def counted(supervisor: Supervisor, jobs: Iterable[str]) -> Counter[str]:
     """Count, by process, where each of `jobs` first started."""
-    return Counter(of.book.runs[job][0].node for job in jobs)
+    return Counter(supervisor.logs.runs[job][0].node for job in jobs)
 
 
-async def shares(rounds: int, workers: Sequence[int], *, full: bool, profile: str = "lan") -> Spread:
+async def shares(rounds: int, workers: Sequence[int], *, full: bool, profile: str = "lan") -> DistributionResult:
     """Enqueue 300 jobs of 10 ms on one node, as a batch if `full` is true and one at a time otherwise.
 
     Each value is the ratio of actual to fair share for the node that deviated most in that round.
     """
-    spread = Spread()
-    async with herd(profile=profile) as of:
+    result = DistributionResult()
+    async with supervise(profile=profile) as supervisor:
         for count in workers:
-            await of.start(workers=count)
-        await of.settled()
-        producer = of.living[0]
+            await supervisor.start(workers=count)
+        await supervisor.wait_stable()
+        producer = supervisor.living[0]
         for _ in range(rounds):
-            before = set(of.book.accepted)
+            before = set(supervisor.logs.accepted)
             if full:
-                await producer.ask("enqueue_many", task="work", params={"ms": JOB_MS}, count=JOBS)
+                await producer.call("enqueue_many", task="work", params={"ms": JOB_MS}, count=JOBS)
             else:
                 for _ in range(JOBS):
-                    await producer.ask("enqueue", task="work", params={"ms": JOB_MS})
-            await of.done()
-            found = counted(of, of.book.accepted.keys() - before)
+                    await producer.call("enqueue", task="work", params={"ms": JOB_MS})
+            await supervisor.wait_finished()
+            found = counted(supervisor, supervisor.logs.accepted.keys() - before)
             fair = [JOBS * count / sum(workers) for count in workers]
-            low, high = (JOBS * it for it in EVEN)
+            low, high = (JOBS * value for value in EVEN)
             bounds = (
                 [(low, high)] * len(workers)
                 if len(set(workers)) == 1
-                else [(it * (1 - TOLERANCE), it * (1 + TOLERANCE)) for it in fair]
+                else [(value * (1 - TOLERANCE), value * (1 + TOLERANCE)) for value in fair]
             )
-            ran = [found[child.name] for child in of.living]
-            spread.beyond += any(not low <= it <= high for it, (low, high) in zip(ran, bounds, strict=True))
-            ratios = [it / its for it, its in zip(ran, fair, strict=True)]
-            spread.values.append(max(ratios, key=lambda ratio: abs(ratio - 1)))
-        spread.total(of)
-    return spread
+            ran = [found[child.name] for child in supervisor.living]
+            result.out_of_bounds += any(
+                not low <= value <= high for value, (low, high) in zip(ran, bounds, strict=True)
+            )
+            ratios = [value / fair_share for value, fair_share in zip(ran, fair, strict=True)]
+            result.values.append(max(ratios, key=lambda ratio: abs(ratio - 1)))
+        result.total(supervisor)
+    return result
 
 
-async def lone_rounds(profile: str = "lan") -> Spread:
+async def single_periodic_task(profile: str = "lan") -> DistributionResult:
     """Run a single periodic task 30 times. The value is the number of processes that ran it."""
-    spread = Spread()
-    async with herd(("quick_tick",), profile=profile) as of:
-        await of.start_all(3)
-        await of.settled()
-        of.book.read()
-        before = len(of.book.ends)
-        await of.until(lambda: len(of.book.read().ends) >= before + ROUNDS_SEEN, "the periodic task stopped running")
-        starts = of.book.starts()[before : before + ROUNDS_SEEN]
-        spread.values.append(len({run.node for run in starts}))
-        if spread.values[-1] < 2:
-            raise Failed("all occurrences ran on one process")
-        spread.total(of)
-        spread.jobs = len(starts)
-    return spread
+    result = DistributionResult()
+    async with supervise(("quick_tick",), profile=profile) as supervisor:
+        await supervisor.start_all(3)
+        await supervisor.wait_stable()
+        supervisor.logs.read()
+        before = len(supervisor.logs.ends)
+        await supervisor.until(
+            lambda: len(supervisor.logs.read().ends) >= before + OCCURRENCES_COUNT, "the periodic task stopped running"
+        )
+        starts = supervisor.logs.starts()[before : before + OCCURRENCES_COUNT]
+        result.values.append(len({run.node for run in starts}))
+        if result.values[-1] < 2:
+            raise TrialFailed("all occurrences ran on one process")
+        result.total(supervisor)
+        result.jobs = len(starts)
+    return result
 
 
-async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -> Spread:
+async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -> DistributionResult:
     """Flood one node with jobs of 10 ms, then enqueue an immediate job and a delayed job on another node.
 
     Each value is the longer wait of those two jobs in seconds, counted from when it was accepted or due.
     """
-    spread = Spread()
-    async with herd(("work", "other"), profile=profile) as of:
-        await of.start_all(3, workers=4)
-        await of.settled()
+    result = DistributionResult()
+    async with supervise(("work", "other"), profile=profile) as supervisor:
+        await supervisor.start_all(3, workers=4)
+        await supervisor.wait_stable()
         for number in range(rounds):
-            first, second = of.living[number % 3], of.living[(number + 1) % 3]
-            await first.ask("enqueue_many", task="work", params={"ms": JOB_MS}, count=FLOOD_JOBS)
+            first, second = supervisor.living[number % 3], supervisor.living[(number + 1) % 3]
+            await first.call("enqueue_many", task="work", params={"ms": JOB_MS}, count=FLOOD_JOBS)
             due, now = await asyncio.gather(
-                second.ask("enqueue", task="other", params={}, run_in=0.5),
-                second.ask("enqueue", task="other", params={}),
+                second.call("enqueue", task="other", params={}, run_in=0.5),
+                second.call("enqueue", task="other", params={}),
             )
             await asyncio.sleep(0.7)
-            of.book.read()
-            if not of.book.missing:
-                raise Failed("the flood was over before the others were due")
-            await of.done()
+            supervisor.logs.read()
+            if not supervisor.logs.missing:
+                raise TrialFailed("the flood was over before the others were due")
+            await supervisor.wait_finished()
             late = []
             for job in (due, now):
-                receipt = of.book.accepted[job]
-                late.append(of.book.runs[job][0].at_s - max(receipt.told_at_s, receipt.asked_at_s + receipt.run_in_s))
-            spread.values.append(max(late))
-            spread.beyond += spread.values[-1] > within_s
-        spread.total(of)
-    return spread
+                record = supervisor.logs.accepted[job]
+                late.append(
+                    supervisor.logs.runs[job][0].at_s - max(record.returned_at_s, record.called_at_s + record.run_in_s)
+                )
+            result.values.append(max(late))
+            result.out_of_bounds += result.values[-1] > within_s
+        result.total(supervisor)
+    return result
 
 
-async def drain(jobs: int, joiners: int, ms: float = 50, profile: str = "lan") -> Spread:
+async def drain(jobs: int, joiners: int, ms: float = 50, profile: str = "lan") -> DistributionResult:
     """Enqueue a backlog on one node, then let idle nodes join. Each value is a node's ratio to its fair share."""
-    spread = Spread()
-    async with herd(profile=profile) as of:
-        home = await of.start()
+    result = DistributionResult()
+    async with supervise(profile=profile) as supervisor:
+        primary = await supervisor.start()
         await asyncio.sleep(1)
         for begin in range(0, jobs, 50_000):
-            await home.ask("enqueue_many", task="work", params={"ms": ms}, count=min(50_000, jobs - begin))
-        await asyncio.gather(*(of.start() for _ in range(joiners)))
-        await of.settled()
+            await primary.call("enqueue_many", task="work", params={"ms": ms}, count=min(50_000, jobs - begin))
+        await asyncio.gather(*(supervisor.start() for _ in range(joiners)))
+        await supervisor.wait_stable()
         at_s = time.monotonic()
-        await of.done(jobs * ms / 1000 + 120)
-        runs = [run for run in of.book.starts() if run.at_s > at_s]
+        await supervisor.wait_finished(jobs * ms / 1000 + 120)
+        runs = [run for run in supervisor.logs.starts() if run.at_s > at_s]
         found = Counter(run.node for run in runs)
-        spread.values = [found[child.name] * (joiners + 1) / len(runs) for child in of.living]
-        spread.beyond = sum(abs(value - 1) > TOLERANCE for value in spread.values)
-        spread.total(of)
-    return spread
+        result.values = [found[child.name] * (joiners + 1) / len(runs) for child in supervisor.living]
+        result.out_of_bounds = sum(abs(value - 1) > TOLERANCE for value in result.values)
+        result.total(supervisor)
+    return result
 
 
-async def come_and_go(jobs: int, gap_s: float = 2.0, ms: float = 1.0, nodes: int = 3, profile: str = "lan") -> Spread:
+async def joins_and_leaves(
+    jobs: int, gap_s: float = 2.0, ms: float = 1.0, nodes: int = 3, profile: str = "lan"
+) -> DistributionResult:
     """Enqueue jobs while other nodes join and leave gracefully. The value is the time per job in microseconds.
 
     Args:
         nodes: The number of enqueueing nodes. With 1, no other node joins.
     """
-    spread = Spread()
-    async with herd(profile=profile) as of:
-        await of.start_all(nodes)
-        await of.settled()
-        began_s, feeding = time.monotonic(), list(of.living)
-        passing = asyncio.create_task(_pass_by(of, gap_s)) if nodes > 1 else None
+    result = DistributionResult()
+    async with supervise(profile=profile) as supervisor:
+        await supervisor.start_all(nodes)
+        await supervisor.wait_stable()
+        started_at_s, feeding = time.monotonic(), list(supervisor.living)
+        churn = asyncio.create_task(_churn(supervisor, gap_s)) if nodes > 1 else None
 
         async def feed(child: Child, count: int) -> None:
             for begin in range(0, count, BATCH):
-                await child.ask("enqueue_many", task="work", params={"ms": ms}, count=min(BATCH, count - begin))
-                await of.until(lambda: len(of.book.read().missing) < nodes * BACKLOG, "jobs pile up")
+                await child.call("enqueue_many", task="work", params={"ms": ms}, count=min(BATCH, count - begin))
+                await supervisor.until(lambda: len(supervisor.logs.read().missing) < nodes * BACKLOG, "jobs pile up")
 
         async def feed_all() -> None:
-            parts = [jobs // nodes + (place < jobs % nodes) for place in range(nodes)]
+            parts = [jobs // nodes + (position < jobs % nodes) for position in range(nodes)]
             await asyncio.gather(*(feed(child, part) for child, part in zip(feeding, parts, strict=True)))
-            await of.done()
+            await supervisor.wait_finished()
 
         try:
-            await (feed_all() if passing is None else _while(feed_all(), passing))
+            await (feed_all() if churn is None else _run_while(feed_all(), churn))
         finally:
-            if passing is not None:
-                passing.cancel()
-                await asyncio.gather(passing, return_exceptions=True)
-        spread.values.append(1e6 * (time.monotonic() - began_s) / jobs)
-        spread.total(of)
-        if spread.jobs != jobs:
-            raise Failed(f"{spread.jobs} of {jobs} jobs were accepted: {of.book.refused[:3]}")
-    return spread
+            if churn is not None:
+                churn.cancel()
+                await asyncio.gather(churn, return_exceptions=True)
+        result.values.append(1e6 * (time.monotonic() - started_at_s) / jobs)
+        result.total(supervisor)
+        if result.jobs != jobs:
+            raise TrialFailed(f"{result.jobs} of {jobs} jobs were accepted: {supervisor.logs.refused[:3]}")
+    return result
 
 
-async def _while(work: Coroutine[Any, Any, None], passing: asyncio.Task[None]) -> None:
+async def _run_while(work: Coroutine[Any, Any, None], churn: asyncio.Task[None]) -> None:
     """Wait for `work` to finish, and raise if the `churn` task fails first."""
     working = asyncio.create_task(work)
-    await asyncio.wait([working, passing], return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait([working, churn], return_when=asyncio.FIRST_COMPLETED)
     if not working.done():
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
-        await passing
+        await churn
     await working
 
 
-async def _pass_by(of: Herd, gap_s: float) -> None:
+async def _churn(supervisor: Supervisor, gap_s: float) -> None:
     """Repeatedly start a node, let it work for a while, and make it leave."""
     while True:
-        await of.start()
+        await supervisor.start()
         await asyncio.sleep(gap_s)
-        await of.leave(of.living[-1])
+        await supervisor.leave(supervisor.living[-1])
         await asyncio.sleep(gap_s / 2)
 
 
-async def everywhere(rounds: int, profile: str = "lan") -> Spread:
+async def everywhere(rounds: int, profile: str = "lan") -> DistributionResult:
     """Broadcast to five nodes while one is killed, one is blocked and a sixth joins. Values are in seconds."""
-    spread = Spread()
-    async with herd(("everywhere",), profile=profile) as of:
-        await of.start_all(5)
+    result = DistributionResult()
+    async with supervise(("everywhere",), profile=profile) as supervisor:
+        await supervisor.start_all(5)
         for _ in range(rounds):
-            await of.settled()
-            asker, victim, blocked, *_ = of.living
-            expected = {child.name: "succeeded" for child in of.living if child is not victim}
-            of.book.read()
-            seen = len(of.book.runs)  # each child job counts as one job
-            began_s = time.monotonic()
-            job = await asker.ask("enqueue", task="everywhere", params={"ms": 1500})
-            await of.until(partial(of.book.has_begun, seen + 5), "not all child jobs started")
-            await blocked.ask("block_loop", seconds=2.0)
-            joining = asyncio.create_task(of.start())
-            await of.kill(victim)
-            told = await asker.ask("outcomes", job=job, timeout=30)
+            await supervisor.wait_stable()
+            caller, victim, blocked, *_ = supervisor.living
+            expected = {child.name: "succeeded" for child in supervisor.living if child is not victim}
+            supervisor.logs.read()
+            seen = len(supervisor.logs.runs)  # each child job counts as one job
+            started_at_s = time.monotonic()
+            job = await caller.call("enqueue", task="everywhere", params={"ms": 1500})
+            await supervisor.until(partial(supervisor.logs.has_started, seen + 5), "not all child jobs started")
+            await blocked.call("block_loop", seconds=2.0)
+            joining = asyncio.create_task(supervisor.start())
+            await supervisor.kill(victim)
+            outcomes = await caller.call("outcomes", job=job, timeout=30)
             await joining
-            spread.values.append(time.monotonic() - began_s)
-            if told != {**expected, victim.name: "lost"}:
-                raise Failed(
-                    f"{victim.name} was killed, {blocked.name} blocked, {joining.result().name} joined: {told}"
+            result.values.append(time.monotonic() - started_at_s)
+            if outcomes != {**expected, victim.name: "lost"}:
+                raise TrialFailed(
+                    f"{victim.name} was killed, {blocked.name} blocked, {joining.result().name} joined: {outcomes}"
                 )
-            of.book.read()
-            ran = Counter(run.node for run in of.book.starts()[seen:])
-            if ran.keys() != told.keys() or set(ran.values()) != {1}:
-                raise Failed(f"child jobs ran more than once: {ran}")
-        spread.jobs = rounds
-    return spread
+            supervisor.logs.read()
+            ran = Counter(run.node for run in supervisor.logs.starts()[seen:])
+            if ran.keys() != outcomes.keys() or set(ran.values()) != {1}:
+                raise TrialFailed(f"child jobs ran more than once: {ran}")
+        result.jobs = rounds
+    return result

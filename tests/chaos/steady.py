@@ -24,9 +24,9 @@ from pathlib import Path
 
 from zhero.core.limits import PROFILES
 
-from .herd import Patience, verdict, workplace
-from .rolling import CLIENTS, LOOK_S, Rolling
-from .run_log import Fault, Reader, judge
+from .herd import Timeout, run_trial, trial_directory
+from .rolling import CLIENTS, POLL_S, ProcessCluster
+from .run_log import Fault, LogReader, check_logs
 
 NODES = 4
 EVERY_S = 20.0
@@ -43,9 +43,9 @@ The write-ahead log of each journal grows to 4 MiB before it is reused, which ta
 LINUX = sys.platform == "linux"
 
 
-def looked_at(pid: int, journals: Sequence[Path]) -> dict[str, float]:
+def sample_usage(pid: int, journals: Sequence[Path]) -> dict[str, float]:
     """Return the current resource usage of a process and the total size of the journals."""
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    status = dict(summary.split(":", 1) for summary in Path(f"/proc/{pid}/status").read_text().splitlines())
     return {
         "memory": int(status["VmRSS"].split()[0]) / 1024,
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
@@ -61,94 +61,99 @@ def _size(file: Path) -> int:
         return 0
 
 
-def grown(samples: Sequence[dict[str, float]]) -> dict[str, tuple[float, float]]:
+def growth(samples: Sequence[dict[str, float]]) -> dict[str, tuple[float, float]]:
     """Return, for each resource, its minimum in the middle third and in the last third of the samples."""
     third = len(samples) // 3
     middle, last = samples[third : 2 * third], samples[2 * third :]
-    return {what: (min(it[what] for it in middle), min(it[what] for it in last)) for what in BOUNDS}
+    return {
+        resource: (min(sample[resource] for sample in middle), min(sample[resource] for sample in last))
+        for resource in BOUNDS
+    }
 
 
 @dataclass(slots=True)
-class Steady:
+class SteadyResult:
     """The result of a steady-load trial. `sizes` is the return value of `growth`."""
 
     kills: int = 0
     accepted: int = 0
     repeated: int = 0
     sizes: dict[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])
-    wrong: list[str] = field(default_factory=list[str])
+    violations: list[str] = field(default_factory=list[str])
 
-    def line(self) -> str:
+    def summary(self) -> str:
         """Return a one-line summary."""
-        sizes = ", ".join(f"{what} {before:.1f} -> {after:.1f}" for what, (before, after) in self.sizes.items())
-        came = f"{self.kills} kills, {self.accepted} accepted, {self.repeated} killed runs repeated"
-        return f"{came}; {sizes}; " + ("; ".join(self.wrong) or "0 lost, nothing grows")
+        sizes = ", ".join(f"{resource} {before:.1f} -> {after:.1f}" for resource, (before, after) in self.sizes.items())
+        counts = f"{self.kills} kills, {self.accepted} accepted, {self.repeated} killed runs repeated"
+        return f"{counts}; {sizes}; " + ("; ".join(self.violations) or "0 lost, nothing grows")
 
 
-async def watch(pid: int, journals: Sequence[Path], samples: list[dict[str, float]], loud: bool) -> None:
+async def watch(pid: int, journals: Sequence[Path], samples: list[dict[str, float]], verbose: bool) -> None:
     """Sample the resource usage every second until cancelled."""
     while True:
-        samples.append(looked_at(pid, journals))
-        if loud and len(samples) % round(SHOW_S / SAMPLE_S) == 0:
-            sizes = ", ".join(f"{what} {size:.1f}" for what, size in samples[-1].items())
+        samples.append(sample_usage(pid, journals))
+        if verbose and len(samples) % round(SHOW_S / SAMPLE_S) == 0:
+            sizes = ", ".join(f"{resource} {size:.1f}" for resource, size in samples[-1].items())
             print(f"{len(samples) * SAMPLE_S / 60:.0f} min: {sizes}", flush=True)
         await asyncio.sleep(SAMPLE_S)
 
 
-async def go_on(
+async def run_steady(
     seconds: float,
     every_s: float = EVERY_S,
     seed: int = 1,
     profile: str = "lan",
     *,
     nodes: int = NODES,
-    loud: bool = False,
-) -> Steady:
+    verbose: bool = False,
+) -> SteadyResult:
     """Run the trial for `seconds`.
 
     Raises:
         TrialFailed: A node exited unexpectedly, or the cluster did not recover after a kill.
     """
-    chance, done, faults = random.Random(seed), Steady(), dict[str, list[Fault]]()
+    rng, result, faults = random.Random(seed), SteadyResult(), dict[str, list[Fault]]()
     samples: list[dict[str, float]] = []
-    with workplace("steady", done) as folder:
-        it, tasks = Rolling(folder, profile, result_s=RESULT_S), list[asyncio.Task[None]]()
+    with trial_directory("steady", result) as folder:
+        cluster, tasks = ProcessCluster(folder, profile, result_s=RESULT_S), list[asyncio.Task[None]]()
         try:
             for number in range(nodes):
-                await it.start(number)
-            await it.whole(nodes)
-            tasks = [asyncio.create_task(it.enqueue(number)) for number in range(CLIENTS)]
+                await cluster.start(number)
+            await cluster.wait_healthy(nodes)
+            tasks = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
             journals = [folder / f"data-{number}" for number in range(nodes)]
-            tasks.append(asyncio.create_task(watch(it.pid(0), journals, samples, loud)))
+            tasks.append(asyncio.create_task(watch(cluster.pid(0), journals, samples, verbose)))
             until_s = time.monotonic() + seconds
             while time.monotonic() + every_s <= until_s:
-                next_s, number = time.monotonic() + every_s, chance.randrange(1, nodes)
+                next_s, number = time.monotonic() + every_s, rng.randrange(1, nodes)
                 at_s = time.monotonic()
-                faults[await it.kill(number)] = [Fault(at_s)]
-                done.kills += 1
-                await it.start(number)
-                await it.whole(nodes)
+                faults[await cluster.kill(number)] = [Fault(at_s)]
+                result.kills += 1
+                await cluster.start(number)
+                await cluster.wait_healthy(nodes)
                 await asyncio.sleep(max(0.0, next_s - time.monotonic()))
             tasks.pop().cancel()
-            it.end_load()
+            cluster.end_load()
             await asyncio.gather(*tasks)
-            book = Reader(folder)
-            patience = Patience()
-            while book.read().missing and not patience.is_over():
-                await asyncio.sleep(LOOK_S)
+            logs = LogReader(folder)
+            timeout = Timeout()
+            while logs.read().missing and not timeout.has_expired():
+                await asyncio.sleep(POLL_S)
         finally:
-            it.end_load()
+            cluster.end_load()
             for task in tasks[CLIENTS:]:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await it.close()
-        judgement = judge(book, faults, enqueuers_faulted=True)
-        done.accepted, done.repeated, done.wrong = judgement.accepted, judgement.repeated, judgement.wrong
-        done.sizes = grown(samples)
-        for what, (before, after) in done.sizes.items():
-            if after - before > BOUNDS[what]:
-                done.wrong.append(f"{what} grows: by {after - before:.1f} in {len(samples) * SAMPLE_S / 3:.0f} s")
-    return done
+            await cluster.close()
+        checked = check_logs(logs, faults, enqueuers_faulted=True)
+        result.accepted, result.repeated, result.violations = checked.accepted, checked.repeated, checked.violations
+        result.sizes = growth(samples)
+        for resource, (before, after) in result.sizes.items():
+            if after - before > BOUNDS[resource]:
+                result.violations.append(
+                    f"{resource} grows: by {after - before:.1f} in {len(samples) * SAMPLE_S / 3:.0f} s"
+                )
+    return result
 
 
 def main() -> int:
@@ -166,8 +171,8 @@ def main() -> int:
     if not LINUX:
         print("this trial needs Linux to measure other processes")
         return 2
-    given = {"nodes": args.nodes, "loud": True}
-    return verdict(go_on(args.minutes * 60, args.every, args.seed, args.profile, **given))
+    options = {"nodes": args.nodes, "loud": True}
+    return run_trial(run_steady(args.minutes * 60, args.every, args.seed, args.profile, **options))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from zhero.core.limits import PROFILES
 
-from .herd import Child, Herd, herd
+from .herd import Child, Supervisor, supervise
 
 NODES = 5
 NODES_MAX = 7
@@ -25,12 +25,12 @@ STEP_S = 0.5
 
 
 @dataclass(slots=True)
-class Weathered:
+class StormResult:
     """The result of a storm. `faults` counts the injected faults by name."""
 
     accepted: int = 0
     repeated: int = 0
-    troubles: Counter[str] = field(default_factory=Counter[str])
+    faults: Counter[str] = field(default_factory=Counter[str])
 
 
 class Storm:
@@ -40,13 +40,13 @@ class Storm:
         seed: The seed that selects the nodes to which faults are applied.
     """
 
-    def __init__(self, of: Herd, seed: int, profile: str) -> None:
-        self._of = of
-        self._chance = random.Random(seed)
-        it = PROFILES[profile]
-        self._short_s = it.silence_ms / 2000
-        self._long_s = (it.silence_ms + it.ping_ms + it.suspicion_ms) * 1.5 / 1000
-        self.troubles: dict[str, Callable[[], Awaitable[None]]] = {
+    def __init__(self, supervisor: Supervisor, seed: int, profile: str) -> None:
+        self._supervisor = supervisor
+        self._rng = random.Random(seed)
+        timings = PROFILES[profile]
+        self._short_s = timings.silence_ms / 2000
+        self._long_s = (timings.silence_ms + timings.ping_ms + timings.suspicion_ms) * 1.5 / 1000
+        self.faults: dict[str, Callable[[], Awaitable[None]]] = {
             "kill": self._kill,
             "kill the owner": self._kill_owner,
             "kill while another is blocked": self._kill_beside_blocked,
@@ -57,110 +57,110 @@ class Storm:
             "join": self._join,
             "leave": self._leave,
             "block": self._block,
-            "hold the GIL": self._hold,
+            "hold the GIL": self._hold_gil,
         }
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start five nodes that all enqueue jobs."""
-        await self._of.start_all(NODES)
-        for child in self._of.living:
+        await self._supervisor.start_all(NODES)
+        for child in self._supervisor.living:
             await self._load(child)
 
-    async def trouble(self, name: str) -> None:
+    async def inject(self, name: str) -> None:
         """Inject the named fault into a healthy cluster, wait until it is healthy again, and check the logs."""
-        await self._of.settled()
-        self._of.note(f"--- {name}")
-        await self.troubles[name]()
+        await self._supervisor.wait_stable()
+        self._supervisor.note(f"--- {name}")
+        await self.faults[name]()
         await asyncio.sleep(STEP_S)
-        await self._of.whole()
-        self._of.check(ended=False)
+        await self._supervisor.wait_healthy()
+        self._supervisor.check(ended=False)
 
     async def _load(self, child: Child) -> None:
-        await child.ask("load", task="work", params={"ms": LOAD_MS}, gap=0.05, at_once=2)
-        await child.ask("delayed", task="other", params={}, count=20, first=0.1, last=3)
+        await child.call("load", task="work", params={"ms": LOAD_MS}, gap=0.05, at_once=2)
+        await child.call("delayed", task="other", params={}, count=20, first=0.1, last=3)
 
-    def _any(self) -> Child:
-        return self._chance.choice(self._of.living)
+    def _random_child(self) -> Child:
+        return self._rng.choice(self._supervisor.living)
 
     async def _join(self) -> None:
-        if len(self._of.living) >= NODES_MAX:
-            await self._of.leave(self._any())
-        await self._load(await self._of.start())
+        if len(self._supervisor.living) >= NODES_MAX:
+            await self._supervisor.leave(self._random_child())
+        await self._load(await self._supervisor.start())
 
     async def _leave(self) -> None:
-        if len(self._of.living) <= NODES - 2:
-            await self._load(await self._of.start())
-        await self._of.leave(self._any())
+        if len(self._supervisor.living) <= NODES - 2:
+            await self._load(await self._supervisor.start())
+        await self._supervisor.leave(self._random_child())
 
     async def _kill(self) -> None:
-        await self._of.kill(self._any())
-        await self._load(await self._of.start())
+        await self._supervisor.kill(self._random_child())
+        await self._load(await self._supervisor.start())
 
     async def _kill_owner(self) -> None:
-        await self._of.kill(await self._of.owner())
-        await self._load(await self._of.start())
+        await self._supervisor.kill(await self._supervisor.owner())
+        await self._load(await self._supervisor.start())
 
     async def _kill_beside_blocked(self) -> None:
-        blocked, victim = self._chance.sample(self._of.living, 2)
-        await blocked.ask("block_loop", seconds=self._short_s * 2)
+        blocked, victim = self._rng.sample(self._supervisor.living, 2)
+        await blocked.call("block_loop", seconds=self._short_s * 2)
         await asyncio.sleep(0.05)
-        await self._of.kill(victim)
-        await self._load(await self._of.start())
+        await self._supervisor.kill(victim)
+        await self._load(await self._supervisor.start())
 
     async def _restart(self) -> None:
-        await self._of.leave(self._any())
-        await self._load(await self._of.start())
+        await self._supervisor.leave(self._random_child())
+        await self._load(await self._supervisor.start())
 
     async def _restart_all(self) -> None:
-        for child in list(self._of.living):
-            await self._of.leave(child)
-            await self._load(await self._of.start())
+        for child in list(self._supervisor.living):
+            await self._supervisor.leave(child)
+            await self._load(await self._supervisor.start())
 
     async def _stop_briefly(self) -> None:
-        child = self._any()
-        self._of.stop(child, faulted=False)
+        child = self._random_child()
+        self._supervisor.suspend(child, faulted=False)
         await asyncio.sleep(self._short_s)
-        self._of.go_on(child)
+        self._supervisor.resume(child)
 
     async def _stop_long(self) -> None:
-        child = self._any()
-        self._of.stop(child)
+        child = self._random_child()
+        self._supervisor.suspend(child)
         await asyncio.sleep(self._long_s)
-        self._of.go_on(child)
+        self._supervisor.resume(child)
 
     async def _block(self) -> None:
-        child = self._any()
-        await child.ask("block_loop", seconds=self._long_s)
-        self._of.note(f"{child.name} is blocked")
+        child = self._random_child()
+        await child.call("block_loop", seconds=self._long_s)
+        self._supervisor.note(f"{child.name} is blocked")
         await asyncio.sleep(self._long_s)
 
-    async def _hold(self) -> None:
-        child = self._any()
-        await child.ask("block_loop", seconds=self._short_s, in_c=True)
-        self._of.note(f"{child.name} holds the GIL")
+    async def _hold_gil(self) -> None:
+        child = self._random_child()
+        await child.call("block_loop", seconds=self._short_s, in_c=True)
+        self._supervisor.note(f"{child.name} holds the GIL")
         await asyncio.sleep(self._short_s)
 
 
-async def storm(rounds: int, seed: int, profile: str = "lan") -> Weathered:
+async def storm(rounds: int, seed: int, profile: str = "lan") -> StormResult:
     """Inject `rounds` faults, each kind about equally often, and check the logs.
 
     Raises:
         TrialFailed: A guarantee was violated.
     """
-    done = Weathered()
-    async with herd(("work", "other"), profile=profile) as of:
-        it, chance = Storm(of, seed, profile), random.Random(seed)
-        await it.begin()
+    result = StormResult()
+    async with supervise(("work", "other"), profile=profile) as supervisor:
+        injector, rng = Storm(supervisor, seed, profile), random.Random(seed)
+        await injector.start()
         names: list[str] = []
         for _ in range(rounds):
             if not names:
-                names = list(it.troubles)
-                chance.shuffle(names)
+                names = list(injector.faults)
+                rng.shuffle(names)
             name = names.pop()
-            await it.trouble(name)
-            done.troubles[name] += 1
-        await asyncio.gather(*(child.ask("stop_load") for child in of.living))
-        await of.done()
-        judgement = of.check()
-        done.accepted, done.repeated = judgement.accepted, judgement.repeated
-    return done
+            await injector.inject(name)
+            result.faults[name] += 1
+        await asyncio.gather(*(child.call("stop_load") for child in supervisor.living))
+        await supervisor.wait_finished()
+        checked = supervisor.check()
+        result.accepted, result.repeated = checked.accepted, checked.repeated
+    return result

@@ -9,15 +9,15 @@ import asyncio
 
 import pytest
 
-from .blackouts import darken
+from .blackouts import run_blackouts
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])
 def test_killing_all_nodes_loses_no_job_and_repeats_no_finished_one(durability: str) -> None:
-    done = asyncio.run(darken(2, durability=durability))
-    print(done.line())
-    assert not done.wrong, done.line()
-    assert done.accepted > 0
-    assert done.heard > 0
+    result = asyncio.run(run_blackouts(2, durability=durability))
+    print(result.summary())
+    assert not result.violations, result.summary()
+    assert result.accepted > 0
+    assert result.result_count > 0

@@ -17,20 +17,20 @@ FAST = "fast"
 @pytest.mark.parametrize("workers", [(8, 8, 8), (1, 2, 4)])
 def test_load_is_proportional_to_slots(workers: tuple[int, ...], full: bool) -> None:
     found = asyncio.run(spread.shares(1, workers, full=full, profile=FAST))
-    assert (found.jobs, found.beyond) == (spread.JOBS, 0), found.values
+    assert (found.jobs, found.out_of_bounds) == (spread.JOBS, 0), found.values
 
 
 def test_single_periodic_task_rotates_between_nodes() -> None:
-    assert asyncio.run(spread.lone_rounds(FAST)).jobs == spread.ROUNDS_SEEN
+    assert asyncio.run(spread.single_periodic_task(FAST)).jobs == spread.OCCURRENCES_COUNT
 
 
 def test_flood_does_not_delay_other_jobs() -> None:
     """The limit is one second here, because the machine may be busy. The flood takes longer than that."""
-    assert asyncio.run(spread.flood(1, within_s=1, profile=FAST)).beyond == 0
+    assert asyncio.run(spread.flood(1, within_s=1, profile=FAST)).out_of_bounds == 0
 
 
 def test_each_job_runs_once_while_nodes_join_and_leave() -> None:
-    assert asyncio.run(spread.come_and_go(3_000, 0.7, profile=FAST)).jobs == 3_000
+    assert asyncio.run(spread.joins_and_leaves(3_000, 0.7, profile=FAST)).jobs == 3_000
 
 
 def test_broadcast_reports_the_outcome_on_each_member() -> None:

@@ -9,30 +9,30 @@ from pathlib import Path
 import pytest
 
 from . import __main__ as command
-from .herd import Failed, herd
-from .run_log import BOOK, LogWriter
+from .herd import TrialFailed, supervise
+from .run_log import RUN_LOG, LogWriter
 
 
-async def trial(ends: BaseException | None) -> None:
-    async with herd() as of:
-        of.note("something")
-        LogWriter(of.book.folder, "n1").started("work", "j", 0, (1, 1))
-        if ends is not None:
-            raise ends
+async def trial(error: BaseException | None) -> None:
+    async with supervise() as supervisor:
+        supervisor.note("something")
+        LogWriter(supervisor.logs.folder, "n1").started("work", "j", 0, (1, 1))
+        if error is not None:
+            raise error
 
 
 @pytest.mark.parametrize(
-    "ends", [Failed("lost"), TimeoutError(), KeyboardInterrupt()], ids=lambda it: type(it).__name__
+    "error", [TrialFailed("lost"), TimeoutError(), KeyboardInterrupt()], ids=lambda error: type(error).__name__
 )
 def test_logs_are_kept_after_any_exception(
-    ends: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    error: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with pytest.raises(type(ends)):
-        asyncio.run(trial(ends))
+    with pytest.raises(type(error)):
+        asyncio.run(trial(error))
     (folder,) = tmp_path.iterdir()
     assert str(folder) in capsys.readouterr().out
-    assert "start work j n1" in (folder / BOOK).read_text()
+    assert "start work j n1" in (folder / RUN_LOG).read_text()
     assert "something" in (folder / "history").read_text()
 
 
@@ -52,6 +52,6 @@ def test_exception_without_message_is_printed_with_traceback(
     monkeypatch.setattr(command, "trials", lambda seed, profile: {"storm": hangs})
     monkeypatch.setattr(sys, "argv", ["chaos", "--seed", "7"])
     assert command.main() == 1
-    said = capsys.readouterr().out
-    assert "in hangs" in said
-    assert said.splitlines()[-1] == "seed 7 storm: FAILED, TimeoutError"
+    output = capsys.readouterr().out
+    assert "in hangs" in output
+    assert output.splitlines()[-1] == "seed 7 storm: FAILED, TimeoutError"

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from .rolling import roll
+from .rolling import rotate_secret
 
 STALL_MAX_S = 2.0
 """Maximum time during which no job starts while the secret is rotated."""
@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 def test_secret_rotation_causes_no_loss_repeat_or_long_stall() -> None:
-    rolled = asyncio.run(roll(1, nodes=3))
-    print(rolled.line())
-    assert not rolled.wrong, rolled.line()
-    assert rolled.accepted > 0
-    assert not rolled.refused, rolled.line()
-    assert rolled.stall_s < STALL_MAX_S, rolled.line()
+    result = asyncio.run(rotate_secret(1, nodes=3))
+    print(result.summary())
+    assert not result.violations, result.summary()
+    assert result.accepted > 0
+    assert not result.refused, result.summary()
+    assert result.stall_s < STALL_MAX_S, result.summary()

@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from .run_log import BOOK, RECEIPTS, Fault, Reader, judge
+from .run_log import ENQUEUE_LOG, RUN_LOG, Fault, LogReader, check_logs
 
 KILLED = {"n1": [Fault(20.0)]}
 
 
-def wrong(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], receipts: str = "j") -> list[str]:
+def violation_kinds(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], enqueued: str = "j") -> list[str]:
     """Return the kinds of violation in `runs` of job `j`, accepted at time 9. A run is `node start end attempt`."""
     lines: list[str] = []
     for run in runs.split(", "):
-        node, began, ended, attempt = run.split()
-        lines.append(f"start work j {node} 0 1 {attempt} {began}")
+        node, started, ended, attempt = run.split()
+        lines.append(f"start work j {node} 0 1 {attempt} {started}")
         if ended != "-":
             lines.append(f"end work j {node} 0 1 {attempt} {ended}")
-    (folder / BOOK).write_text("\n".join(lines) + "\n")
-    (folder / RECEIPTS).write_text("".join(f"accepted work {job} n9 9 9 0\n" for job in receipts.split()))
-    found = judge(Reader(folder).read(), faults, enqueuers_faulted=False).wrong
-    return [it.partition(":")[0] for it in found]
+    (folder / RUN_LOG).write_text("\n".join(lines) + "\n")
+    (folder / ENQUEUE_LOG).write_text("".join(f"accepted work {job} n9 9 9 0\n" for job in enqueued.split()))
+    found = check_logs(LogReader(folder).read(), faults, enqueuers_faulted=False).violations
+    return [violation.partition(":")[0] for violation in found]
 
 
 @pytest.mark.parametrize(
@@ -41,15 +41,15 @@ def wrong(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], receip
     ],
 )
 def test_kill_justifies_repeating_only_runs_in_progress(runs: str, kinds: list[str], tmp_path: Path) -> None:
-    assert wrong(tmp_path, runs, KILLED) == kinds
+    assert violation_kinds(tmp_path, runs, KILLED) == kinds
 
 
-@pytest.mark.parametrize(("began", "is_explained"), [(10, False), (19, True), (25, True), (35, False)])
-def test_suspension_justifies_repeats_only_while_it_lasts(began: int, is_explained: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("started", "is_justified"), [(10, False), (19, True), (25, True), (35, False)])
+def test_suspension_justifies_repeats_only_while_it_lasts(started: int, is_justified: bool, tmp_path: Path) -> None:
     stopped = {"n1": [Fault(20.0, 30.0)]}
-    runs = f"n1 {began} {began + 0.9} 1, n2 40 41 2"
-    assert wrong(tmp_path, runs, stopped) == ([] if is_explained else ["twice"])
+    runs = f"n1 {started} {started + 0.9} 1, n2 40 41 2"
+    assert violation_kinds(tmp_path, runs, stopped) == ([] if is_justified else ["twice"])
 
 
 def test_run_without_an_enqueue_is_a_violation(tmp_path: Path) -> None:
-    assert wrong(tmp_path, "n1 10 11 1", {}, receipts="other") == ["lost", "unknown"]
+    assert violation_kinds(tmp_path, "n1 10 11 1", {}, enqueued="other") == ["lost", "unknown"]

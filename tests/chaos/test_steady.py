@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from .steady import BOUNDS, LINUX, go_on, grown
+from .steady import BOUNDS, LINUX, growth, run_steady
 
 
 def sizes(memory: float, descriptors: float) -> dict[str, float]:
@@ -15,22 +15,24 @@ def sizes(memory: float, descriptors: float) -> dict[str, float]:
 
 def test_growth_measure_ignores_peaks_and_detects_leaks() -> None:
     warm, calm, busy = sizes(10, 50), sizes(40, 60), sizes(40, 90)
-    assert grown([warm, warm, busy, calm, busy, calm]) == {
+    assert growth([warm, warm, busy, calm, busy, calm]) == {
         "memory": (40, 40),
         "descriptors": (60, 60),
         "threads": (9, 9),
         "journals": (1, 1),
     }
-    assert grown([warm, warm, calm, calm, busy, busy])["descriptors"] == (60, 90)
+    assert growth([warm, warm, calm, calm, busy, busy])["descriptors"] == (60, 90)
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not LINUX, reason="needs Linux to measure other processes")
 def test_periodic_kills_under_steady_load_lose_no_job() -> None:
-    done = asyncio.run(go_on(12, every_s=5, profile="fast", nodes=3))
-    print(done.line())
-    assert [it for it in done.wrong if "grows" not in it] == []  # every resource grows during such a short run
-    assert done.kills > 0
-    assert done.sizes.keys() == BOUNDS.keys()
-    assert done.accepted > 0
+    result = asyncio.run(run_steady(12, every_s=5, profile="fast", nodes=3))
+    print(result.summary())
+    assert [
+        violation for violation in result.violations if "grows" not in violation
+    ] == []  # every resource grows during such a short run
+    assert result.kills > 0
+    assert result.sizes.keys() == BOUNDS.keys()
+    assert result.accepted > 0

@@ -20,7 +20,7 @@ import pytest
 
 from zhero.core.limits import PROFILES
 
-from ..chaos.herd import workplace
+from ..chaos.herd import trial_directory
 from .cluster import Cluster
 from .lab import Lab, why_not
 from .oracle import judge, judge_majority, summary, unfinished
@@ -107,7 +107,7 @@ def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, 
             found = judge(cluster.told, cluster.runs())
             assert not found, "\n".join(found)
 
-    with workplace("partitions") as folder:
+    with trial_directory("partitions") as folder:
         asyncio.run(main(folder))
 
 
@@ -128,7 +128,7 @@ def test_minority_starts_nothing_in_majority_mode(number: int, lab: Lab) -> None
                 found.append("the larger side stopped working")
             assert not found, "\n".join(found)
 
-    with workplace("partitions") as folder:
+    with trial_directory("partitions") as folder:
         asyncio.run(main(folder))
 
 
@@ -146,5 +146,5 @@ def test_healed_connection_is_used_promptly_without_failover() -> None:
             await cluster.answered(HEALED_S, is_patient=True)  # each node waits for its backup
             assert {call["outcome"] for call in cluster.told.calls} == {"accepted"}
 
-    with workplace("partitions") as folder, Lab(["n1", "n2"]) as lab:
+    with trial_directory("partitions") as folder, Lab(["n1", "n2"]) as lab:
         asyncio.run(main(folder, lab))

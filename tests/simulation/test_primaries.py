@@ -31,7 +31,7 @@ def longer_of_one_another() -> Simulation:
 
 
 def test_primaries_waiting_for_each_other_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Takeover, "_return_replica", lambda self, shard_id, home, now_ms: self.begin(shard_id, now_ms))
+    monkeypatch.setattr(Takeover, "_return_replica", lambda self, shard_id, home, now_ms: self.start(shard_id, now_ms))
     world = longer_of_one_another()
     with pytest.raises(InvariantViolation, match="P6: primaries wait for each other: web-1 web-2"):
         world.run_until(30_000_000)
