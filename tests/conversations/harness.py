@@ -101,8 +101,8 @@ from zhero.core.schema.values import (
 START_MS = 1_000_000
 ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, "0")
 
-GOOD = Outcome(Status.SUCCEEDED, ENCODED_NONE)
-BAD = Outcome(Status.FAILED, failure=Failure("ValueError", "no"))
+SUCCESS = Outcome(Status.SUCCEEDED, ENCODED_NONE)
+FAILURE = Outcome(Status.FAILED, failure=Failure("ValueError", "no"))
 
 
 class Node:
@@ -142,25 +142,27 @@ class Node:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def define(self, *specs: TaskSpec) -> list[Effect]:
-        return self._done(self.engine.set_tasks(specs, self.now_ms))
+        return self._record(self.engine.set_tasks(specs, self.now_ms))
 
     def capacity(self, count: int) -> list[Effect]:
-        return self._done(self.engine.set_capacity(count, self.now_ms))
+        return self._record(self.engine.set_capacity(count, self.now_ms))
 
     def ask(self, call: Call) -> Answer | None:
         """Make a call from the node's own process. Return the answer, or None if it is not immediate."""
         self._ref += 1
-        self._done(self.engine.call(self._ref, call, self.now_ms))
-        return next((it.answer for it in self.effects if isinstance(it, Reply) and it.ref == self._ref), None)
+        self._record(self.engine.call(self._ref, call, self.now_ms))
+        return next((item.answer for item in self.effects if isinstance(item, Reply) and item.ref == self._ref), None)
 
     @property
     def last_ref(self) -> int:
         return self._ref
 
-    def say(self, client: str, *messages: ClientRequest | AbandonRequest | Hello | ClientResponse) -> list[Effect]:
+    def send_from_client(
+        self, client: str, *messages: ClientRequest | AbandonRequest | Hello | ClientResponse
+    ) -> list[Effect]:
         """Deliver a frame with these messages from a client."""
-        life = self.clients.setdefault(client, Incarnation(NodeId(client.encode().ljust(16, b".")), 1, 0))
-        return self._done(self.engine.receive(Frame(life, None, list(messages)), self.now_ms))
+        incarnation = self.clients.setdefault(client, Incarnation(NodeId(client.encode().ljust(16, b".")), 1, 0))
+        return self._record(self.engine.receive(Frame(incarnation, None, list(messages)), self.now_ms))
 
     def enqueue(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
         """Enqueue `count` jobs, assert that they are accepted, and return their ids."""
@@ -170,58 +172,58 @@ class Node:
         return answer.jobs
 
     def new_id(self) -> JobId:
-        made = JobId(self._next_job)
+        job = JobId(self._next_job)
         self._next_job += 1
-        return made
+        return job
 
     def started(self, *jobs: JobId) -> list[Effect]:
-        return self._done(self.engine.handle_started(jobs, self.now_ms))
+        return self._record(self.engine.handle_started(jobs, self.now_ms))
 
     def finished(
-        self, job: JobId, verdict: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
+        self, job: JobId, disposition: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
     ) -> list[Effect]:
         """Report that the job's last run has finished."""
-        return self.report(self.verdict(job, verdict, outcome, delay_ms))
+        return self.report(self.make_report(job, disposition, outcome, delay_ms))
 
-    def verdict(
-        self, job: JobId, verdict: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
+    def make_report(
+        self, job: JobId, disposition: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
     ) -> RunReport:
         if outcome is None:
-            outcome = GOOD if verdict is Disposition.DONE else BAD
-        return RunReport(job, self.runs[job].attempt, verdict, outcome, delay_ms)
+            outcome = SUCCESS if disposition is Disposition.DONE else FAILURE
+        return RunReport(job, self.runs[job].attempt, disposition, outcome, delay_ms)
 
     def report(self, *reports: RunReport) -> list[Effect]:
         """Deliver run reports twice, as an executor may, and assert that the second delivery is ignored."""
-        effects = self._done(self.engine.handle_finished(reports, self.now_ms))
+        effects = self._record(self.engine.handle_finished(reports, self.now_ms))
         ignored = [Emit(ReportIgnored(report.job, report.attempt)) for report in reports]
         assert self.engine.handle_finished(reports, self.now_ms) == ignored
         self.engine.check()
         return effects
 
     def cannot_stop(self, job: JobId) -> list[Effect]:
-        return self._done(self.engine.handle_cannot_stop(job, self.now_ms))
+        return self._record(self.engine.handle_cannot_stop(job, self.now_ms))
 
-    def give_up(self, ref: int) -> None:
+    def abandon_call(self, ref: int) -> None:
         self.engine.abandon_call(ref)
         self.engine.check()
 
-    def tick(self, span_ms: int = 0) -> list[Effect]:
+    def tick(self, duration_ms: int = 0) -> list[Effect]:
         """Advance time and tick twice, as a runtime may, and assert that the second tick has no effects."""
-        self.now_ms += span_ms
-        effects = self._done(self.engine.tick(self.now_ms))
+        self.now_ms += duration_ms
+        effects = self._record(self.engine.tick(self.now_ms))
         assert self.engine.tick(self.now_ms) == []
         return effects
 
-    def time_of_day(self, ahead_ms: int) -> list[Effect]:
+    def set_wall_clock_offset(self, offset_ms: int) -> list[Effect]:
         """Set the wall clock to `offset_ms` ahead of the engine's clock."""
-        return self._done(self.engine.set_wall_clock_offset(ahead_ms, self.now_ms))
+        return self._record(self.engine.set_wall_clock_offset(offset_ms, self.now_ms))
 
-    def go_on(self) -> None:
+    def run_due_ticks(self) -> None:
         """Run all ticks that are due now, such as those of a long listing, and record them as one input."""
         effects = self.effects
         while self.engine.deadline_ms() == self.now_ms:
             effects = effects + self.engine.tick(self.now_ms)
-        self._done(effects)
+        self._record(effects)
 
     def tick_until_due(self) -> list[Effect]:
         """Advance time to the engine's next deadline and tick."""
@@ -229,7 +231,7 @@ class Node:
         assert deadline_ms is not None
         return self.tick(max(0, deadline_ms - self.now_ms))
 
-    def _done(self, effects: list[Effect]) -> list[Effect]:
+    def _record(self, effects: list[Effect]) -> list[Effect]:
         self.engine.check()
         self.effects = effects
         self.all_effects += effects
@@ -252,7 +254,7 @@ class Node:
         return [effect.job for effect in self.effects if isinstance(effect, Stop)]
 
     @property
-    def facts(self) -> list[EngineEvent]:
+    def events(self) -> list[EngineEvent]:
         return [effect.event for effect in self.effects if isinstance(effect, Emit)]
 
     @property
@@ -298,35 +300,35 @@ class Conversation:
         self._specs: dict[str, TaskSpec] = {}
         self._ids: dict[str, JobId] = {}
         self._names: dict[JobId, str] = {}
-        self._asked: dict[object, str] = {}  # The command that each caller issued.
+        self._commands: dict[object, str] = {}  # The command that each caller issued.
         self._client = ""
         self._client_ref = 0
-        self._said: list[str] = []
+        self._output: list[str] = []
 
     def lines_of(self, command: str) -> Iterator[str]:
         """Run a command and yield its output lines."""
-        asked = command
+        origin = command
         self._client = ""
         if command.startswith("client "):
             name, _, command = command.removeprefix("client ").partition(":")
             self._client = name.strip()
         words = command.split()
         self.node.effects = []
-        self._said.clear()
-        self._asking = asked
+        self._output.clear()
+        self._current_command = origin
         getattr(self, f"on_{words[0]}")(words[1:])
-        yield from self._said
-        yield from (line for effect in self.node.effects for line in self._told(effect))
+        yield from self._output
+        yield from (line for effect in self.node.effects for line in self._format_effect(effect))
 
     # --- names ----------------------------------------------------------------------------------------------------
 
     def _name(self, job: JobId, name: str) -> JobId:
         self._ids[name], self._names[job] = job, name
-        part = child_job_id(job, ME.rejoin_count.node)
-        self._ids[f"{name}@n1"], self._names[part] = part, f"{name}@n1"
+        child = child_job_id(job, ME.rejoin_count.node)
+        self._ids[f"{name}@n1"], self._names[child] = child, f"{name}@n1"
         return job
 
-    def _name_rounds(self, spec: TaskSpec) -> None:
+    def _name_occurrences(self, spec: TaskSpec) -> None:
         base = self.node.now_ms // spec.frequency_ms
         for number in range(1, 100):
             self._name(occurrence_id(spec.name, base + number), f"{spec.name}.{number}")
@@ -360,7 +362,7 @@ class Conversation:
             )
             specs.append(spec)
             if spec.frequency_ms and name not in self._specs:
-                self._name_rounds(spec)
+                self._name_occurrences(spec)
             self._specs[name] = spec
         self.node.define(*specs)
 
@@ -409,11 +411,13 @@ class Conversation:
         name, _, end = word.partition("=")
         name, _, attempt = name.partition("#")
         end, _, delay = end.partition("+")
-        verdicts = {"done": Disposition.DONE, "retry": Disposition.RETRY, "snooze": Disposition.SNOOZE}
-        verdict = Disposition.CANCELLED if end == "cancelled" else verdicts.get(end, Disposition.DEAD)
-        outcome = GOOD if end == "done" else BAD if end in ("failed", "retry", "snooze") else Outcome(Status(end))
+        dispositions = {"done": Disposition.DONE, "retry": Disposition.RETRY, "snooze": Disposition.SNOOZE}
+        disposition = Disposition.CANCELLED if end == "cancelled" else dispositions.get(end, Disposition.DEAD)
+        outcome = (
+            SUCCESS if end == "done" else FAILURE if end in ("failed", "retry", "snooze") else Outcome(Status(end))
+        )
         job = self._job(name)
-        report = RunReport(job, int(attempt or 0), verdict, outcome, int(delay or 0))
+        report = RunReport(job, int(attempt or 0), disposition, outcome, int(delay or 0))
         return report if attempt else replace(report, attempt=self.node.runs[job].attempt)
 
     def on_cannot_stop(self, words: list[str]) -> None:
@@ -427,7 +431,7 @@ class Conversation:
     def on_deadline(self, words: list[str]) -> None:
         """`deadline`: show the time until the engine needs its next tick."""
         at_ms = self.node.engine.deadline_ms()
-        self._said.append("none" if at_ms is None else f"in {at_ms - self.node.now_ms}")
+        self._output.append("none" if at_ms is None else f"in {at_ms - self.node.now_ms}")
 
     def on_cancel(self, words: list[str]) -> None:
         self._call(CancelJob(self._job(words[0])))
@@ -472,82 +476,84 @@ class Conversation:
         self._call(Leave(int(words[0])))
 
     def on_hello(self, words: list[str]) -> None:
-        self.node.say(self._client, Hello())
+        self.node.send_from_client(self._client, Hello())
 
     def on_give_up(self, words: list[str]) -> None:
         """`give_up COMMAND`: stop waiting for the answer to an earlier command."""
         command = " ".join(words)
-        who = next(asker for asker, asked in self._asked.items() if asked.rpartition(": ")[2] == command)
-        if isinstance(who, int):
-            self.node.abandon_call(who)
+        caller_key = next(caller for caller, origin in self._commands.items() if origin.rpartition(": ")[2] == command)
+        if isinstance(caller_key, int):
+            self.node.abandon_call(caller_key)
         else:
-            assert isinstance(who, tuple)
-            self.node.say(self._client, AbandonRequest(who[1]))
+            assert isinstance(caller_key, tuple)
+            self.node.send_from_client(self._client, AbandonRequest(caller_key[1]))
 
     def on_again(self, words: list[str]) -> None:
         """`again`: repeat the client's last request with the same ref."""
-        self.node.say(self._client, self._last_request)
+        self.node.send_from_client(self._client, self._last_request)
 
     def _call(self, call: Call) -> None:
         if self._client:
             self._client_ref += 1
-            self._asked[self._client, self._client_ref] = self._asking
+            self._commands[self._client, self._client_ref] = self._current_command
             self._last_request = ClientRequest(self._client_ref, call)
-            self.node.say(self._client, self._last_request)
+            self.node.send_from_client(self._client, self._last_request)
             if isinstance(call, ListJobs):
-                self.node.go_on()
+                self.node.run_due_ticks()
         else:
-            self._asked[self.node.last_ref + 1] = self._asking
+            self._commands[self.node.last_ref + 1] = self._current_command
             self.node.ask(call)
 
     # --- formatting ---------------------------------------------------------------------------------------------------
 
-    def _told(self, effect: Effect) -> Iterator[str]:
+    def _format_effect(self, effect: Effect) -> Iterator[str]:
         match effect:
             case Start(runs):
                 for run in runs:
-                    yield f"→ start {self._run(run)}"
+                    yield f"→ start {self._format_run(run)}"
             case Stop(job):
                 yield f"→ stop {self._names[job]}"
             case Reply(ref, answer):
-                asked = self._asked[ref]
-                yield from _under("reply" if asked == self._asking else f"reply to “{asked}”", self._answer(answer))
+                origin = self._commands[ref]
+                yield from _with_prefix(
+                    "reply" if origin == self._current_command else f"reply to “{origin}”", self._format_answer(answer)
+                )
             case Send(to, frame):
-                client = next(name for name, life in self.node.clients.items() if life == to)
+                client = next(name for name, incarnation in self.node.clients.items() if incarnation == to)
                 for message in frame.messages:
-                    yield from self._message(client, message)
-            case Emit(fact):
-                yield f"· {self._fact(fact)}"
+                    yield from self._format_message(client, message)
+            case Emit(event):
+                yield f"· {self._format_event(event)}"
 
-    def _message(self, client: str, message: object) -> Iterator[str]:
+    def _format_message(self, client: str, message: object) -> Iterator[str]:
         if isinstance(message, ClientResponse):
-            asked = self._asked[client, message.ref]
-            to = "" if asked == self._asking or self._asking.endswith("again") else f" to “{asked}”"
-            yield from _under(
-                f"← {client}{' (more follows)' if message.more else ''}{to}", self._answer(message.answer)
+            origin = self._commands[client, message.ref]
+            to = "" if origin == self._current_command or self._current_command.endswith("again") else f" to “{origin}”"
+            yield from _with_prefix(
+                f"← {client}{' (more follows)' if message.more else ''}{to}", self._format_answer(message.answer)
             )
         else:
             yield f"← {client} {type(message).__name__}"
 
-    def _run(self, run: Run) -> str:
+    def _format_run(self, run: Run) -> str:
         words = [self._names[run.job], run.header.task, f"attempt={run.attempt}"]
         if run.tries != run.attempt:
             words.append(f"tries={run.tries}")
         return " ".join(words)
 
-    def _answer(self, answer: Answer) -> list[str]:
+    def _format_answer(self, answer: Answer) -> list[str]:
         match answer:
-            case Refused(why, detail):
-                return [f"refused {why.value}: {self._words(detail)}"]
+            case Refused(reason, detail):
+                return [f"refused {reason.value}: {self._replace_ids(detail)}"]
             case Accepted(jobs):
                 return ["accepted " + " ".join(self._names[job] for job in jobs)]
             case ActionResult(done):
                 return ["done" if done else "no change"]
-            case JobResult(job, outcome, parts):
+            case JobResult(job, outcome, children):
                 ended = [f"finished {self._names[job]} {_outcome(outcome)}"]
-                return ended + [f"{part.member.name} {_outcome(part.outcome)}" for part in parts or ()]
+                return ended + [f"{child.member.name} {_outcome(child.outcome)}" for child in children or ()]
             case JobList(jobs, total):
-                return [f"listed {len(jobs)} of {total}", *(self._info(info) for info in jobs)]
+                return [f"listed {len(jobs)} of {total}", *(self._format_info(info) for info in jobs)]
             case JobCounts(queues):
                 return ["counted " + _counts(queues)]
             case Stats(totals):
@@ -555,21 +561,32 @@ class Conversation:
             case ClusterStatus():
                 return [
                     f"status {_counts(answer.queues)} dead={answer.dead} missing={','.join(answer.missing) or '-'}",
-                    *(f"{it.member.name} owner={it.owner} slots={it.slots} busy={it.busy}" for it in answer.members),
                     *(
-                        f"schedule {plan.task} every={plan.frequency_ms} "
-                        + ("stopped" if plan.stopped else "waits" if plan.due_in_ms is None else f"in={plan.due_in_ms}")
-                        for plan in answer.schedules
+                        f"{item.member.name} owner={item.owner} slots={item.slots} busy={item.busy}"
+                        for item in answer.members
+                    ),
+                    *(
+                        f"schedule {schedule.task} every={schedule.frequency_ms} "
+                        + (
+                            "stopped"
+                            if schedule.stopped
+                            else "waits"
+                            if schedule.due_in_ms is None
+                            else f"in={schedule.due_in_ms}"
+                        )
+                        for schedule in answer.schedules
                     ),
                 ]
             case LeaveResult(lost):
                 return [f"left lost={lost}"]
 
-    def _words(self, text: str) -> str:
+    def _replace_ids(self, text: str) -> str:
         """Replace the job ids in a text with their names."""
-        return " ".join(self._names.get(JobId(int(it, 16)), it) if len(it) == 32 else it for it in text.split())
+        return " ".join(
+            self._names.get(JobId(int(item, 16)), item) if len(item) == 32 else item for item in text.split()
+        )
 
-    def _info(self, info: JobInfo) -> str:
+    def _format_info(self, info: JobInfo) -> str:
         words = [self._names[info.job], info.task, info.state.value, f"attempt={info.attempt}", f"tries={info.tries}"]
         if info.run_at_ms > self.node.now_ms:
             words.append(f"in={info.run_at_ms - self.node.now_ms}")
@@ -579,8 +596,8 @@ class Conversation:
             words.append(f"({_outcome(info.outcome)})")
         return " ".join(words)
 
-    def _fact(self, fact: EngineEvent) -> str:
-        match fact:
+    def _format_event(self, event: EngineEvent) -> str:
+        match event:
             case JobQueued(job, task, announce, run_in_ms):
                 return f"queued {self._names[job]} {task} in={run_in_ms}{_quiet(announce)}"
             case JobStarted(job, task, announce, attempt):
@@ -592,8 +609,8 @@ class Conversation:
                 return f"finished {self._names[job]} {task} attempt={attempt} {status.value}{_quiet(announce)}"
             case TaskScheduled(task, run_in_ms):
                 return f"scheduled {task} in={run_in_ms}"
-            case TaskUnscheduled(task, why):
-                return f"unscheduled {task}: {why}"
+            case TaskUnscheduled(task, reason):
+                return f"unscheduled {task}: {reason}"
             case TaskMissing(task, waiting):
                 return f"missing {task} waiting={waiting}"
             case DeadLetterDropped(job, task):
@@ -605,10 +622,10 @@ class Conversation:
             case OwnerChanged(owner, epoch):
                 return f"owner {owner.name} epoch={epoch}"
             case _:
-                raise AssertionError(f"unexpected event on a single node: {fact}")
+                raise AssertionError(f"unexpected event on a single node: {event}")
 
 
-def _under(what: str, lines: Sequence[str]) -> Iterator[str]:
+def _with_prefix(what: str, lines: Sequence[str]) -> Iterator[str]:
     yield f"{what}: {lines[0]}"
     yield from (f"    {line}" for line in lines[1:])
 
@@ -634,5 +651,5 @@ def play(transcript: str) -> str:
             continue
         lines.append(line)
         if line and not line.startswith("#"):
-            lines += (f"    {told}" for told in conversation.lines_of(line))
+            lines += (f"    {output_line}" for output_line in conversation.lines_of(line))
     return "\n".join(lines) + "\n"

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
+from tests.conversations.harness import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
@@ -287,12 +287,12 @@ def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
     node.finished(job, Disposition.RETRY, delay_ms=10)
     node.tick(11)
     for stale in (
-        RunReport(job, 1, Disposition.DONE, GOOD),
-        RunReport(job, 3, Disposition.DONE, GOOD),
-        RunReport(JobId(99), 1, Disposition.DEAD, BAD),
+        RunReport(job, 1, Disposition.DONE, SUCCESS),
+        RunReport(job, 3, Disposition.DONE, SUCCESS),
+        RunReport(JobId(99), 1, Disposition.DEAD, FAILURE),
     ):
         node.report(stale)
-        assert node.facts == [ReportIgnored(stale.job, stale.attempt)]
+        assert node.events == [ReportIgnored(stale.job, stale.attempt)]
     info = node.find(job)
     assert info is not None
     assert (info.state, info.attempt) == (JobState.ASSIGNED, 2)
@@ -302,9 +302,9 @@ def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
 def test_first_of_two_reports_for_one_run_wins(second: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
-    node.report(node.verdict(job), node.verdict(job, second, delay_ms=10))
-    assert ReportIgnored(job, 1) in node.facts
-    assert node.ask(AwaitResult(job)) == JobResult(job, GOOD)
+    node.report(node.make_report(job), node.make_report(job, second, delay_ms=10))
+    assert ReportIgnored(job, 1) in node.events
+    assert node.ask(AwaitResult(job)) == JobResult(job, SUCCESS)
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
@@ -313,7 +313,7 @@ def test_batch_of_reports_applies_each_disposition() -> None:
     jobs = [*node.enqueue("mail", 3), *node.enqueue("mail", 2, delay_ms=5)]
     node.tick(6)
     verdicts = (Disposition.DONE, Disposition.DEAD, Disposition.RETRY, Disposition.DONE, Disposition.CANCELLED)
-    node.report(*(node.verdict(job, verdict, delay_ms=50) for job, verdict in zip(jobs, verdicts, strict=True)))
+    node.report(*(node.make_report(job, verdict, delay_ms=50) for job, verdict in zip(jobs, verdicts, strict=True)))
     assert node.stats() == {"enqueued": 5, "started": 2, "succeeded": 2, "dead": 1, "retried": 1, "cancelled": 1}
     assert node.queues() == {"delayed": 1}
 
@@ -331,9 +331,9 @@ def test_evicted_dead_letter_emits_an_event() -> None:
     node = Node(MAIL, capacity=2, limits=Limits(dead_max_count=1))
     first, second = node.enqueue("mail", 2)
     node.finished(first, Disposition.DEAD)
-    assert DeadLetterDropped(first, "mail") not in node.facts
+    assert DeadLetterDropped(first, "mail") not in node.events
     node.finished(second, Disposition.DEAD)
-    assert DeadLetterDropped(first, "mail") in node.facts
+    assert DeadLetterDropped(first, "mail") in node.events
 
 
 # --- cancel, retry, discard -------------------------------------------------------------------------------------------
@@ -433,7 +433,7 @@ def test_finish_event_has_the_run_duration() -> None:
     node.started(job)
     node.tick(70)
     node.finished(job)
-    assert node.facts == [JobFinished(job, "mail", True, 1, Status.SUCCEEDED, 70, None)]
+    assert node.events == [JobFinished(job, "mail", True, 1, Status.SUCCEEDED, 70, None)]
 
 
 def test_run_that_never_started_has_zero_duration() -> None:
@@ -443,7 +443,7 @@ def test_run_that_never_started_has_zero_duration() -> None:
     node.finished(job, Disposition.RETRY, delay_ms=10)
     node.tick(11)
     node.finished(job, Disposition.CANCELLED)
-    assert node.facts == [JobFinished(job, "mail", True, 2, Status.CANCELLED, 0, None)]
+    assert node.events == [JobFinished(job, "mail", True, 2, Status.CANCELLED, 0, None)]
 
 
 # --- clients ----------------------------------------------------------------------------------------------------------
@@ -452,7 +452,7 @@ def test_run_that_never_started_has_zero_duration() -> None:
 def test_answers_to_one_frame_share_one_frame() -> None:
     node = Node(MAIL, capacity=1)
     calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), CancelJob(JobId(99))]
-    node.say("cli", Hello(), *(ClientRequest(ref, call) for ref, call in enumerate(calls)))
+    node.send_from_client("cli", Hello(), *(ClientRequest(ref, call) for ref, call in enumerate(calls)))
     (send,) = [effect for effect in node.effects if isinstance(effect, Send)]
     assert send.to == node.clients["cli"]
     assert send.frame.messages == [
@@ -462,13 +462,13 @@ def test_answers_to_one_frame_share_one_frame() -> None:
         ClientResponse(3, ActionResult(False)),
     ]
     node.finished(A)
-    assert node.messages == [ClientResponse(1, JobResult(A, GOOD))]
+    assert node.messages == [ClientResponse(1, JobResult(A, SUCCESS))]
 
 
 def test_client_cannot_send_leave_or_responses() -> None:
     node = Node(MAIL)
-    node.say("cli", ClientRequest(1, Leave(0)))
-    node.say("cli", ClientResponse(1, ActionResult(True)))
+    node.send_from_client("cli", ClientRequest(1, Leave(0)))
+    node.send_from_client("cli", ClientResponse(1, ActionResult(True)))
     told = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
     assert [type(fact) for fact in told] == [OwnerChanged, PeerMisbehaved, PeerMisbehaved]
     assert isinstance(node.ask(mail(A)), Accepted)
@@ -498,7 +498,7 @@ def test_random_client_requests_never_raise() -> None:
             Leave(0),
         ]
         ref = rng.randint(1, 3)
-        node.say(
+        node.send_from_client(
             rng.choice(("one", "two")),
             ClientRequest(ref, rng.choice(calls)),
             *([AbandonRequest(ref)] if rng.random() < 0.2 else []),

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
+from tests.conversations.harness import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero.core.api.listing import SCAN_COUNT
 from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
@@ -93,7 +93,7 @@ def test_listing_supports_a_task_filter_and_a_limit() -> None:
 def test_dead_letters_are_listed_separately() -> None:
     node = node_with_jobs_in_every_state()
     (info,) = node.jobs(dead=True)
-    assert (info.state, info.task, info.outcome, info.tries) == (JobState.DEAD, "mail", BAD, 1)
+    assert (info.state, info.task, info.outcome, info.tries) == (JobState.DEAD, "mail", FAILURE, 1)
     assert node.find(info.job) == info
     assert node.jobs("sms", dead=True) == []
 
@@ -140,7 +140,7 @@ def test_unknown_job_is_not_found() -> None:
 
 def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
     """List the jobs as a client. Return, for each page, the sizes of its jobs' arguments and tracebacks."""
-    effects = node.say("cli", ClientRequest(1, ListJobs(dead=dead)))
+    effects = node.send_from_client("cli", ClientRequest(1, ListJobs(dead=dead)))
     parts: list[list[int]] = []
     more = True
     while more:
@@ -188,7 +188,7 @@ def test_repeated_request_during_a_listing_returns_each_job_once() -> None:
     heard: list[JobId] = []
     more = True
     while more:
-        effects = node.say("cli", ClientRequest(1, ListJobs()))
+        effects = node.send_from_client("cli", ClientRequest(1, ListJobs()))
         node.now_ms += 1
         effects += node.engine.tick(node.now_ms)
         for message in [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]:
@@ -227,7 +227,7 @@ def test_newest_dead_letter_is_listed_first() -> None:
     jobs = node.enqueue("mail", 3)
     for job in jobs:
         node.tick(10)
-        node.finished(job, Disposition.DEAD, BAD)
+        node.finished(job, Disposition.DEAD, FAILURE)
     assert [info.job for info in page(node, 5, dead=True)] == jobs[::-1]
     newest, middle, _ = page(node, 5, dead=True)
     assert newest.ended_at_ms == middle.ended_at_ms + 10
@@ -305,7 +305,7 @@ def test_each_waiting_caller_gets_the_result_once() -> None:
         assert node.ask(AwaitResult(job)) is None
         refs.append(node.last_ref)
     node.finished(job)
-    assert node.answers == dict.fromkeys(refs, JobResult(job, GOOD))
+    assert node.answers == dict.fromkeys(refs, JobResult(job, SUCCESS))
 
 
 def test_caller_that_stopped_waiting_gets_no_result() -> None:
@@ -314,9 +314,9 @@ def test_caller_that_stopped_waiting_gets_no_result() -> None:
     node.ask(AwaitResult(job))
     first = node.last_ref
     node.ask(AwaitResult(job))
-    node.give_up(first)
-    node.give_up(first)
-    node.give_up(999)
+    node.abandon_call(first)
+    node.abandon_call(first)
+    node.abandon_call(999)
     node.finished(job)
     assert list(node.answers) == [first + 1]
 
@@ -326,7 +326,7 @@ def test_dead_letter_outcome_outlives_the_result_ttl() -> None:
     (job,) = node.enqueue("mail")
     node.finished(job, Disposition.DEAD)
     node.tick(60_000)
-    assert node.ask(AwaitResult(job)) == JobResult(job, BAD)
+    assert node.ask(AwaitResult(job)) == JobResult(job, FAILURE)
     node.ask(RetryDeadLetter(job))
     assert node.ask(AwaitResult(job)) is None
 
@@ -339,23 +339,25 @@ def test_repeated_client_request_is_answered_once() -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     for job in (first, first, second):
-        node.say("cli", ClientRequest(7, AwaitResult(job)))  # A ref identifies one request, so the last one wins.
+        node.send_from_client(
+            "cli", ClientRequest(7, AwaitResult(job))
+        )  # A ref identifies one request, so the last one wins.
     node.finished(first)
     assert node.messages == []
     node.finished(second)
-    assert node.messages == [ClientResponse(7, JobResult(second, GOOD))]
+    assert node.messages == [ClientResponse(7, JobResult(second, SUCCESS))]
 
 
 def test_equal_refs_of_different_callers_do_not_collide() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     for client in ("one", "two"):
-        node.say(client, ClientRequest(2, AwaitResult(job)))
+        node.send_from_client(client, ClientRequest(2, AwaitResult(job)))
     node.ask(AwaitResult(job))
-    node.say("one", AbandonRequest(2))
+    node.send_from_client("one", AbandonRequest(2))
     node.finished(job)
-    assert node.messages == [ClientResponse(2, JobResult(job, GOOD))]
-    assert node.answers == {2: JobResult(job, GOOD)}
+    assert node.messages == [ClientResponse(2, JobResult(job, SUCCESS))]
+    assert node.answers == {2: JobResult(job, SUCCESS)}
 
 
 def test_number_of_waiting_callers_is_limited() -> None:
@@ -366,7 +368,7 @@ def test_number_of_waiting_callers_is_limited() -> None:
     node.ask(CancelJob(job))
     full = Refused(Refusal.QUEUE_FULL, "too many callers wait for results")
     assert node.ask(AwaitResult(job)) == full
-    node.give_up(first)
+    node.abandon_call(first)
     assert node.ask(AwaitResult(job)) is None
 
 
@@ -510,14 +512,14 @@ def test_task_with_ready_jobs_and_no_member_is_reported_missing() -> None:
     ready, cancelled = node.enqueue("mail", 2)
     (delayed,) = node.enqueue("sms", delay_ms=100)
     node.define()
-    assert node.facts == [TaskMissing("mail", 2)]
+    assert node.events == [TaskMissing("mail", 2)]
     assert node.status().missing == ["mail"]
     node.tick(101)
-    assert node.facts == [TaskMissing("sms", 1)]
+    assert node.events == [TaskMissing("sms", 1)]
     node.tick(10)
-    assert node.facts == []
+    assert node.events == []
     node.define()
-    assert node.facts == [TaskMissing("mail", 2), TaskMissing("sms", 1)]
+    assert node.events == [TaskMissing("mail", 2), TaskMissing("sms", 1)]
     for job in (ready, cancelled, delayed):
         node.ask(CancelJob(job))
     assert node.status().missing == []

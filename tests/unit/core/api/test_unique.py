@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import BAD, Node
+from tests.conversations.harness import FAILURE, Node
 from tests.unit.cluster import Cluster, Peer, formed
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
@@ -95,7 +95,7 @@ def test_keep_returns_the_first_job_until_it_finishes() -> None:
     assert not existed
     assert put(node, "keep", customer=7, text="b") == (first, True)
     assert put(node, "keep", customer=8) != (first, True)
-    node.finished(first, Disposition.RETRY, BAD, delay_ms=100)
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
     assert put(node, "keep", customer=7) == (first, True)
     node.tick(1_000)
     assert params_of(node, first) == params(customer=7, text="a")
@@ -107,7 +107,7 @@ def test_duplicate_emits_an_event() -> None:
     node = Node(KEEP)
     first, _ = put(node, "keep", customer=7)
     put(node, "keep", customer=7)
-    assert node.facts == [JobMerged(first, "keep", announce=True, replaced=False)]
+    assert node.events == [JobMerged(first, "keep", announce=True, replaced=False)]
 
 
 def test_repeated_call_is_not_treated_as_a_duplicate() -> None:
@@ -171,7 +171,7 @@ def test_finished_job_blocks_duplicates_within_its_window() -> None:
 def test_failed_or_cancelled_job_does_not_block_duplicates(verdict: Disposition) -> None:
     node = Node(PER, capacity=10)
     first, _ = put(node, "per", customer=7)
-    node.finished(first, verdict, BAD)
+    node.finished(first, verdict, FAILURE)
     assert put(node, "per", customer=7)[1] is False
 
 
@@ -200,7 +200,7 @@ def test_replace_uses_the_newest_arguments_and_delay() -> None:
     first, _ = put(node, "replace", 5_000, customer=7, text="a")
     node.tick(4_000)
     assert put(node, "replace", 5_000, customer=7, text="b") == (first, True)
-    assert node.facts == [JobMerged(first, "replace", announce=True, replaced=True)]
+    assert node.events == [JobMerged(first, "replace", announce=True, replaced=True)]
     node.tick(4_999)
     assert node.starts == []
     node.tick(2)
@@ -242,7 +242,7 @@ def test_replace_creates_a_new_job_while_the_first_runs() -> None:
 def test_replace_keeps_the_retry_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", customer=7, text="a")
-    node.finished(first, Disposition.RETRY, BAD, delay_ms=10_000)
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=10_000)
     assert put(node, "replace", customer=7, text="b") == (first, True)
     node.tick(9_999)
     assert node.starts == []
@@ -284,11 +284,11 @@ def test_follow_up_waits_for_all_retries() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = put(node, "again", customer=7, number=0)
     second, _ = put(node, "again", customer=7, number=1)
-    node.finished(first, Disposition.RETRY, BAD, delay_ms=100)
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
     assert put(node, "again", customer=7, number=2) == (second, True)
     node.tick(101)
     assert node.runs.keys() == {first}
-    node.finished(first, Disposition.DEAD, BAD)
+    node.finished(first, Disposition.DEAD, FAILURE)
     assert params_of(node, second) == params(customer=7, number=2)
 
 

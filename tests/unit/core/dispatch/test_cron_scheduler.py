@@ -85,7 +85,7 @@ def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> 
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
-    assert [it.scheduled_at_ms for it in node.facts if isinstance(it, OccurrenceSkipped)] == [FIRST] * (not runs)
+    assert [it.scheduled_at_ms for it in node.events if isinstance(it, OccurrenceSkipped)] == [FIRST] * (not runs)
     for run in node.starts:
         node.finished(run.job)
     assert next_run(node).number == FIRST + MINUTE_MS
@@ -100,7 +100,7 @@ def test_cron_times_during_the_previous_run_are_skipped() -> None:
     assert node.starts == []
     node.finished(run.job)
     assert node.starts == []
-    (left_out,) = (it for it in node.facts if isinstance(it, OccurrenceSkipped))
+    (left_out,) = (it for it in node.events if isinstance(it, OccurrenceSkipped))
     assert left_out == OccurrenceSkipped("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
     go_to(node, FIRST + 4 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
@@ -184,7 +184,7 @@ def test_task_can_switch_between_period_and_cron(runs: bool) -> None:
 
 def test_cron_follows_the_wall_clock_not_the_engine_clock() -> None:
     node = node_with(REPORT)
-    node.time_of_day(30_000)
+    node.set_wall_clock_offset(30_000)
     node.tick(FIRST - 30_000 - 1 - node.now_ms)
     assert node.starts == []
     go_to(node, FIRST - 30_000)
@@ -195,7 +195,7 @@ def test_small_clock_rollback_repeats_no_occurrence() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST)
     node.finished(node.starts[0].job)
-    node.time_of_day(-10 * MINUTE_MS)
+    node.set_wall_clock_offset(-10 * MINUTE_MS)
     node.tick(10 * MINUTE_MS)
     assert node.starts == []
     node.tick(MINUTE_MS)
@@ -204,12 +204,12 @@ def test_small_clock_rollback_repeats_no_occurrence() -> None:
 
 def test_schedule_resumes_after_clock_was_far_ahead() -> None:
     node = node_with(REPORT)
-    node.time_of_day(10 * 365 * 24 * HOUR_MS)
+    node.set_wall_clock_offset(10 * 365 * 24 * HOUR_MS)
     node.tick(1)
     (run,) = node.starts
     assert run.number > FIRST + CLOCK_ROLLBACK_MAX_MS
     node.finished(run.job)
-    node.time_of_day(0)
+    node.set_wall_clock_offset(0)
     go_to(node, FIRST)
     assert [run.number for run in node.starts] == [FIRST]
 
@@ -254,7 +254,7 @@ def test_restarted_cron_schedule_continues_with_next_time() -> None:
 def test_event_and_status_show_the_next_cron_time() -> None:
     node = node_with()
     node.define(REPORT)
-    assert node.facts == [TaskScheduled("report", FIRST + CLOCK_MARGIN_MS - START_MS - 1, REPORT.cron, FIRST)]
+    assert node.events == [TaskScheduled("report", FIRST + CLOCK_MARGIN_MS - START_MS - 1, REPORT.cron, FIRST)]
     status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
     (plan,) = status.schedules
@@ -267,7 +267,7 @@ def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
 
     node = node_with(calendar=lacks)
     node.define(REPORT)
-    assert node.facts == [TaskUnscheduled("report", "install it")]
+    assert node.events == [TaskUnscheduled("report", "install it")]
     node.tick(HOUR_MS)
     assert node.starts == []
 

@@ -30,12 +30,12 @@ def test_each_finished_run_frees_one_slot() -> None:
 def test_ignored_report_frees_no_slot() -> None:
     node = Node(MAIL, capacity=1)
     first, second, _ = node.enqueue("mail", 3)
-    stale = node.verdict(first)
+    stale = node.make_report(first)
     node.report(stale)
     assert node.started_jobs == [second]
     node.report(stale)
     assert node.starts == []
-    node.report(node.verdict(second), node.verdict(second))
+    node.report(node.make_report(second), node.make_report(second))
     assert len(node.starts) == 1
 
 
@@ -68,7 +68,7 @@ def test_delayed_and_immediate_jobs_take_turns(at_once: int) -> None:
     node.capacity(at_once)
     lent = list(node.starts)
     while len(lent) < 24:
-        node.report(*(node.verdict(run.job) for run in node.starts))
+        node.report(*(node.make_report(run.job) for run in node.starts))
         lent += node.starts
     shares = [run.header.task for run in lent[:24]].count("sms")
     assert 10 <= shares <= 14

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import BAD, GOOD, ME, Node
+from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
 from tests.unit.cluster import ALL, Cluster, Peer, T, formed
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import (
@@ -53,8 +53,8 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
 @pytest.mark.parametrize(
     ("verdict", "outcome", "whole"),
     [
-        (Disposition.DONE, GOOD, Outcome(Status.SUCCEEDED, ENCODED_NONE)),
-        (Disposition.DEAD, BAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
+        (Disposition.DONE, SUCCESS, Outcome(Status.SUCCEEDED, ENCODED_NONE)),
+        (Disposition.DEAD, FAILURE, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
         (Disposition.DEAD, Outcome(Status.TIMED_OUT), Outcome(Status.FAILED)),
         (Disposition.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
     ],
@@ -92,9 +92,9 @@ def test_broadcast_waits_until_a_member_has_the_task() -> None:
 def test_one_report_can_finish_several_broadcasts() -> None:
     node = Node(CLEAN, capacity=5)
     jobs = node.enqueue("clean", 3)
-    node.report(*(node.verdict(child_job_id(job, ME.incarnation.node)) for job in jobs))
+    node.report(*(node.make_report(child_job_id(job, ME.incarnation.node)) for job in jobs))
     assert node.jobs() == []
-    assert all(node.ask(AwaitResult(job)) == JobResult(job, GOOD, [ChildResult(ME, GOOD)]) for job in jobs)
+    assert all(node.ask(AwaitResult(job)) == JobResult(job, SUCCESS, [ChildResult(ME, SUCCESS)]) for job in jobs)
 
 
 def test_member_busy_with_previous_occurrence_skips_the_next() -> None:
@@ -145,7 +145,7 @@ def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
     assert node.ask(RetryDeadLetter(part)) == ActionResult(True)
     node.finished(part)
     assert node.ask(AwaitResult(job)) == before
-    assert node.ask(AwaitResult(part)) == JobResult(part, GOOD)
+    assert node.ask(AwaitResult(part)) == JobResult(part, SUCCESS)
 
 
 def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:

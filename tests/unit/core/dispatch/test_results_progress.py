@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.conversations.harness import BAD, Node
+from tests.conversations.harness import FAILURE, Node
 from tests.unit.cluster import Peer, T, formed
 from zhero.core.schema.requests import FindJob, JobList
 from zhero.core.schema.values import Disposition, JobId, Progress
@@ -52,7 +52,7 @@ def test_progress_is_cleared_for_a_retry() -> None:
     found = node.ask(FindJob(job))
     assert isinstance(found, JobList)
     assert found.jobs[0].progress == HALF
-    node.finished(job, Disposition.RETRY, BAD, delay_ms=100)
+    node.finished(job, Disposition.RETRY, FAILURE, delay_ms=100)
     found = node.ask(FindJob(job))
     assert isinstance(found, JobList)
     assert found.jobs[0].progress is None

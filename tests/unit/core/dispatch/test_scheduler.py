@@ -202,10 +202,10 @@ def test_restarted_schedule_uses_the_current_definition() -> None:
     node = Node(TICK, capacity=1)
     node.ask(StopTask("tick"))
     node.define(replace(TICK, frequency_ms=200))
-    assert node.facts == []
+    assert node.events == []
     assert node.engine.deadline_ms() is None
     node.ask(StartTask("tick"))
-    assert node.facts == [TaskScheduled("tick", 200)]
+    assert node.events == [TaskScheduled("tick", 200)]
     assert node.engine.deadline_ms() == START_MS + 201
 
 
@@ -226,9 +226,9 @@ def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> 
 def test_stopping_a_task_twice_emits_one_event() -> None:
     node = Node(TICK, capacity=1)
     assert node.ask(StopTask("tick")) == ActionResult(True)
-    assert node.facts == [TaskUnscheduled("tick", "stopped on request")]
+    assert node.events == [TaskUnscheduled("tick", "stopped on request")]
     assert node.ask(StopTask("tick")) == ActionResult(False)
-    assert node.facts == []
+    assert node.events == []
 
 
 def test_next_occurrence_can_be_awaited_and_cancelled() -> None:
@@ -324,12 +324,12 @@ def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
 def test_schedule_is_inactive_while_its_definition_is_missing(gone: tuple[TaskSpec, ...]) -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.define(*gone)
-    assert [fact.task for fact in node.facts if isinstance(fact, TaskUnscheduled)] == ["tick"]
+    assert [fact.task for fact in node.events if isinstance(fact, TaskUnscheduled)] == ["tick"]
     assert node.engine.deadline_ms() is None
     assert node.jobs() == []
     node.tick(400)
     node.define(TICK, MAIL)
-    assert node.facts == [TaskScheduled("tick", 600)]
+    assert node.events == [TaskScheduled("tick", 600)]
     node.tick(601)
     assert len(node.starts) == 1
 
@@ -350,7 +350,7 @@ def test_stopped_schedule_stays_stopped_when_definition_returns() -> None:
     node.ask(StopTask("tick"))
     node.define(MAIL)
     node.define(TICK, MAIL)
-    assert node.facts == []
+    assert node.events == []
     assert node.engine.deadline_ms() is None
 
 

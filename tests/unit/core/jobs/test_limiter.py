@@ -303,7 +303,7 @@ def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
         TaskSpec("call", limits=(api, LimitSpec("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
     )
     (job,) = node.enqueue("call")
-    node.report(replace(node.verdict(job, Disposition.SNOOZE, delay_ms=30_000), pauses_limits=True))
+    node.report(replace(node.make_report(job, Disposition.SNOOZE, delay_ms=30_000), pauses_limits=True))
     jobs = [*node.enqueue("other"), *node.enqueue("call")]
     node.tick(29_900)
     assert node.starts == []
@@ -319,7 +319,7 @@ def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
 def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
     node = Node(TaskSpec("sync", limits=(LimitSpec("sync(customer)", 2, "customer"),)), capacity=9)
     (job,) = node.enqueue("sync", params=of(1))
-    node.report(replace(node.verdict(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
+    node.report(replace(node.make_report(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
     same, other = node.enqueue("sync", params=of(1)), node.enqueue("sync", params=of(2))
     assert [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs] == [job, *other]
     node.tick(5_001)
@@ -351,7 +351,7 @@ def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
     begun = [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
     at_once = begun
     while at_once:  # all permits are released together, and each task admits that many jobs
-        node.report(*map(node.verdict, at_once))
+        node.report(*map(node.make_report, at_once))
         at_once = node.started_jobs
         assert len(at_once) <= 4
         begun += at_once

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conversations.harness import BAD, Node
+from tests.conversations.harness import FAILURE, Node
 from tests.unit.cluster import Cluster, Peer, T, formed
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.membership import membership
@@ -76,7 +76,7 @@ def test_saving_a_checkpoint_does_not_reset_tries() -> None:
     (job,) = node.enqueue("t")
     node.started(job)
     assert node.ask(SaveCheckpoint(job, PAGE)) == ActionResult(True)
-    node.finished(job, Disposition.RETRY, BAD, delay_ms=100)
+    node.finished(job, Disposition.RETRY, FAILURE, delay_ms=100)
     assert node.ask(SaveCheckpoint(job, b"\x01")) == ActionResult(False)
     node.tick(101)
     assert (node.runs[job].checkpoint, node.runs[job].tries) == (PAGE, 2)

@@ -112,7 +112,7 @@ def test_scheduled_runs_are_skipped_during_a_pause(spec: TaskSpec) -> None:
     assert node.starts == []
     node.ask(PauseJobs("tick", is_lifted=True))
     assert node.starts == []
-    assert [type(fact) for fact in node.facts if isinstance(fact, OccurrenceSkipped)] == [OccurrenceSkipped] * bool(
+    assert [type(fact) for fact in node.events if isinstance(fact, OccurrenceSkipped)] == [OccurrenceSkipped] * bool(
         spec.cron
     )
     node.tick(60_001)
@@ -131,14 +131,14 @@ def test_paused_broadcast_does_not_start() -> None:
 def test_pause_emits_an_event_and_periodic_reminders() -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", for_ms=3 * REMIND_MS))
-    assert node.facts == [TaskPaused("mail", NO_PARAMS, 0, 3 * REMIND_MS)]
+    assert node.events == [TaskPaused("mail", NO_PARAMS, 0, 3 * REMIND_MS)]
     node.tick(REMIND_MS + 1)
-    assert node.facts == [TaskPaused("mail", NO_PARAMS, REMIND_MS + 1, 2 * REMIND_MS - 1)]
+    assert node.events == [TaskPaused("mail", NO_PARAMS, REMIND_MS + 1, 2 * REMIND_MS - 1)]
     status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert [pause.task for pause in status.pauses] == ["mail"]
     node.ask(PauseJobs("mail", is_lifted=True))
-    assert [fact.is_lifted for fact in node.facts if isinstance(fact, TaskPaused)] == [True]
+    assert [fact.is_lifted for fact in node.events if isinstance(fact, TaskPaused)] == [True]
 
 
 @pytest.mark.parametrize("where", [NO_PARAMS, params(customer=7)])
