@@ -24,59 +24,59 @@ from tests.fuzz import decoding, mad, port
 
 ROUNDS = 200
 """Number of 50 ms rounds in which the faulty member sends messages."""
-WHO = ("outsider", "insider", "byzantine")
+ROLES = ("outsider", "insider", "byzantine")
 
 
-def codecs(frames: int, seed: int) -> None:
+def fuzz_codecs(frames: int, seed: int) -> None:
     """Fuzz the codecs with frames from all three generators."""
     by_hypothesis = frames // 40
     by_coverage = frames // 5 if decoding.has_atheris() else 0
-    say(f"random: {decoding.by_chance(frames - by_hypothesis - by_coverage, seed)}")
-    say(f"hypothesis: {decoding.by_hypothesis(by_hypothesis // 4)}")
+    report(f"random: {decoding.fuzz_randomly(frames - by_hypothesis - by_coverage, seed)}")
+    report(f"hypothesis: {decoding.fuzz_with_hypothesis(by_hypothesis // 4)}")
     if by_coverage:
-        say(f"atheris: {decoding.by_coverage(by_coverage)}")
+        report(f"atheris: {decoding.fuzz_with_atheris(by_coverage)}")
     else:
-        say("atheris: not installed (pip install --group fuzz), so its frames were generated randomly")
+        report("atheris: not installed (pip install --group fuzz), so its frames were generated randomly")
 
 
-def ports(frames: int, seed: int) -> None:
+def fuzz_ports(frames: int, seed: int) -> None:
     """Fuzz the ports of a live cluster in each of the three roles."""
-    for number, who in enumerate(WHO):
-        say(str(asyncio.run(port.attacked(who, frames // len(WHO) + 1, seed + number))))
+    for number, role in enumerate(ROLES):
+        report(str(asyncio.run(port.fuzz_cluster(role, frames // len(ROLES) + 1, seed + number))))
 
 
-def members(count: int, seed: int) -> None:
+def fuzz_members(count: int, seed: int) -> None:
     """Run `count` in-process clusters, each with one faulty member."""
-    said = 0
+    sent_count = 0
     for number in range(seed, seed + count):
         try:
-            said += mad.gone_mad(number, ROUNDS)
+            sent_count += mad.run_byzantine_member(number, ROUNDS)
         except BaseException:
-            say(f"byzantine member: failed with seed {number}")
+            report(f"byzantine member: failed with seed {number}")
             raise
-    say(f"byzantine members: {count} clusters, {said:,} messages")
+    report(f"byzantine members: {count} clusters, {sent_count:,} messages")
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     print(text, flush=True)
 
 
 def main() -> int:
     assert __doc__ is not None
-    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--frames", type=int, default=1_000_000, help="frames for the codecs; default: 1,000,000")
-    made.add_argument("--port", type=int, help="frames for the ports; default: a tenth of --frames")
-    made.add_argument("--byzantine", type=int, default=50, help="clusters with a faulty member; default: 50")
-    made.add_argument("--seed", type=int, default=decoding.SEED, help="random seed for the generated input")
-    made.add_argument("--only", choices=("codec", "port", "byzantine"), help="run only this part")
-    args = made.parse_args()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--frames", type=int, default=1_000_000, help="frames for the codecs; default: 1,000,000")
+    parser.add_argument("--port", type=int, help="frames for the ports; default: a tenth of --frames")
+    parser.add_argument("--byzantine", type=int, default=50, help="clusters with a faulty member; default: 50")
+    parser.add_argument("--seed", type=int, default=decoding.SEED, help="random seed for the generated input")
+    parser.add_argument("--only", choices=("codec", "port", "byzantine"), help="run only this part")
+    args = parser.parse_args()
     logging.getLogger("zhero").setLevel(logging.ERROR)
     if args.only in (None, "codec"):
-        codecs(args.frames, args.seed)
+        fuzz_codecs(args.frames, args.seed)
     if args.only in (None, "port"):
-        ports(args.frames // 10 if args.port is None else args.port, args.seed)
+        fuzz_ports(args.frames // 10 if args.port is None else args.port, args.seed)
     if args.only in (None, "byzantine"):
-        members(args.byzantine, args.seed)
+        fuzz_members(args.byzantine, args.seed)
     return 0
 
 

@@ -23,7 +23,7 @@ import zmq
 from msgpack import packb, unpackb
 
 import zhero
-from tests.fuzz.frames import HEADER, Frames, golden
+from tests.fuzz.frames import HEADER, FrameMutator, golden
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Keyring, keys_of
 from zhero.codec import frames as wire
@@ -36,7 +36,7 @@ HELLO = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72)
 PER_CONNECTION = 20
 BURST = 100
 """Number of frames that the faulty member sends between two iterations of its event loop."""
-SANE_SHARE = 0.3
+INTACT_SHARE = 0.3
 """Fraction of its frames that the faulty member leaves intact, so that it remains a member."""
 MEMBERS = 3
 LINGER_MS = 30_000
@@ -44,7 +44,7 @@ LINGER_MS = 30_000
 Context = zmq.Context[zmq.Socket[bytes]]
 
 
-def strangers_bytes(rng: Random, frames: Frames) -> bytes:
+def outsider_bytes(rng: Random, frames: FrameMutator) -> bytes:
     """Return one fuzzed piece of unauthenticated input."""
     data = frames.mutated()
     command = b"\x05HELLO" + rng.randbytes(194)
@@ -67,56 +67,56 @@ def strangers_bytes(rng: Random, frames: Frames) -> bytes:
             return bytes([rng.randrange(256)]) + data
 
 
-def be_a_stranger(count: int, seed: int) -> int:
+def run_outsider(count: int, seed: int) -> int:
     """Send `count` fuzzed inputs to both ports over many connections, and return the number sent."""
-    rng, frames, said = Random(seed), Frames(seed), 0
-    places = [parse_endpoint(os.environ[name]) or ("", 0) for name in ("ENDPOINT", "BEATS")]
-    while said < count:
-        with contextlib.suppress(OSError), socket.create_connection(rng.choice(places), timeout=10) as it:
-            it.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # avoid TIME_WAIT
-            it.settimeout(0.2)
+    rng, frames, sent_count = Random(seed), FrameMutator(seed), 0
+    addresses = [parse_endpoint(os.environ[name]) or ("", 0) for name in ("ENDPOINT", "BEATS")]
+    while sent_count < count:
+        with contextlib.suppress(OSError), socket.create_connection(rng.choice(addresses), timeout=10) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # avoid TIME_WAIT
+            connection.settimeout(0.2)
             if rng.random() < 0.8:
                 greeting = bytearray(GREETING)
                 if rng.random() < 0.3:
                     greeting[rng.randrange(len(greeting))] = rng.randrange(256)
-                it.sendall(greeting)
+                connection.sendall(greeting)
                 if rng.random() < 0.5:
-                    it.recv(64, socket.MSG_WAITALL)
+                    connection.recv(64, socket.MSG_WAITALL)
             for _ in range(rng.randint(1, PER_CONNECTION)):
-                said += 1
-                it.sendall(strangers_bytes(rng, frames))
-    return said
+                sent_count += 1
+                connection.sendall(outsider_bytes(rng, frames))
+    return sent_count
 
 
-async def lives() -> list[Incarnation]:
+async def member_incarnations() -> list[Incarnation]:
     """Return the incarnations of all members, which any holder of the secret can request."""
     async with zhero.Client(join=os.environ["ENDPOINT"]) as client:
         answer = await client.ask(GetStatus())
         assert isinstance(answer, ClusterStatus)
-        return [it.member.incarnation for it in answer.members]
+        return [status.member.incarnation for status in answer.members]
 
 
-def connected(kind: int, place: str, context: Context) -> zmq.Socket[bytes]:
+def connected(kind: int, variable: str, context: Context) -> zmq.Socket[bytes]:
     """Return a socket with valid keys, connected to the endpoint in the given environment variable."""
-    made = context.socket(kind)
-    made.setsockopt(zmq.SNDHWM, 1_000)
+    zmq_socket = context.socket(kind)
+    zmq_socket.setsockopt(zmq.SNDHWM, 1_000)
     keys = keys_of(os.environ["ZHERO_SECRET"], os.environ["ZHERO_CLUSTER"])
-    Keyring((keys,)).configure_client(made, "")
-    made.connect(os.environ[place])
-    return made
+    Keyring((keys,)).configure_client(zmq_socket, "")
+    zmq_socket.connect(os.environ[variable])
+    return zmq_socket
 
 
-def be_a_knower(count: int, seed: int) -> int:
+def run_insider(count: int, seed: int) -> int:
     """Send `count` fuzzed frames over CURVE, some in the name of members and some as heartbeat subscriptions."""
     rng = Random(seed)
-    known = asyncio.run(lives())
+    known = asyncio.run(member_incarnations())
     rows: list[list[Any]] = [unpackb(data[len(HEADER) :]) for data in golden()]
     seeds = golden()
     for row in rows:
-        for life in known:
+        for incarnation in known:
             to = rng.choice((None, list(rng.choice(known))))
-            seeds.append(HEADER + packb([row[0], list(life), to, *row[3:]]))
-    frames = Frames(seed, wire.cluster_tag(os.environ["ZHERO_CLUSTER"]), seeds)
+            seeds.append(HEADER + packb([row[0], list(incarnation), to, *row[3:]]))
+    frames = FrameMutator(seed, wire.cluster_tag(os.environ["ZHERO_CLUSTER"]), seeds)
     context: Context = zmq.Context()
     dealer, subscriber = connected(zmq.DEALER, "ENDPOINT", context), connected(zmq.XSUB, "BEATS", context)
     for number in range(count):
@@ -127,41 +127,41 @@ def be_a_knower(count: int, seed: int) -> int:
             dealer.send_multipart([data] * rng.randint(2, 50))
         else:
             dealer.send(data)
-    for made in (dealer, subscriber):
-        made.close(LINGER_MS)
+    for zmq_socket in (dealer, subscriber):
+        zmq_socket.close(LINGER_MS)
     context.term()
     return count
 
 
-async def be_a_madman(count: int, seed: int) -> int:
+async def run_byzantine(count: int, seed: int) -> int:
     """Join the cluster, and send `count` corrupted frames among valid ones."""
-    rng, said, is_mad = Random(seed), 0, False
-    sane, me = wire.encode, None
+    rng, sent_count, is_faulty = Random(seed), 0, False
+    real_encode, local = wire.encode, None
 
     def encode(frame: Frame, cluster: bytes) -> bytes:
-        nonlocal said, me
-        data, me = sane(frame, cluster), frame.sender
-        if not is_mad or rng.random() < SANE_SHARE:
+        nonlocal sent_count, local
+        data, local = real_encode(frame, cluster), frame.sender
+        if not is_faulty or rng.random() < INTACT_SHARE:
             return data
-        said += 1
-        return Frames(rng.randrange(2**32), cluster, [data]).mutated()
+        sent_count += 1
+        return FrameMutator(rng.randrange(2**32), cluster, [data]).mutated()
 
     wire.encode = encode
     async with zhero.Node([], name="faulty", profile="fast", workers=0, data_dir="none") as node:
-        while sum(it.standing == "alive" for it in node.members()) < MEMBERS:
+        while sum(member.standing == "alive" for member in node.members()) < MEMBERS:
             await asyncio.sleep(0.02)
-        known = await lives()
-        is_mad = True
+        known = await member_incarnations()
+        is_faulty = True
         tag = wire.cluster_tag(os.environ["ZHERO_CLUSTER"])
-        frames, context = Frames(seed, tag), zmq.Context()
+        frames, context = FrameMutator(seed, tag), zmq.Context()
         dealer = connected(zmq.DEALER, "ENDPOINT", context)
-        while said < count:
+        while sent_count < count:
             for _ in range(BURST):
-                said += 1
+                sent_count += 1
                 try:
                     messages = wire.decode(frames.mutated(), tag).messages
                     # A well-formed frame from this member, with false contents.
-                    data = sane(Frame(me or known[0], rng.choice((None, *known)), messages), tag)
+                    data = real_encode(Frame(local or known[0], rng.choice((None, *known)), messages), tag)
                 except wire.WireError:
                     data = frames.mutated()
                 with contextlib.suppress(zmq.Again):
@@ -169,18 +169,18 @@ async def be_a_madman(count: int, seed: int) -> int:
             await asyncio.sleep(0.01)
         dealer.close(LINGER_MS)
         context.term()
-        print(f"sent {said}", flush=True)
+        print(f"sent {sent_count}", flush=True)
         await asyncio.to_thread(sys.stdin.read)
-    return said
+    return sent_count
 
 
 def main() -> None:
-    what, count, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    if what == "byzantine":
-        asyncio.run(be_a_madman(count, seed))
+    role, count, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    if role == "byzantine":
+        asyncio.run(run_byzantine(count, seed))
         return
-    said = be_a_stranger(count, seed) if what == "outsider" else be_a_knower(count, seed)
-    print(f"sent {said}", flush=True)
+    sent_count = run_outsider(count, seed) if role == "outsider" else run_insider(count, seed)
+    print(f"sent {sent_count}", flush=True)
     sys.stdin.read()
 
 

@@ -17,7 +17,7 @@ from zhero.errors import ParamsInvalid
 TAG = wire.cluster_tag("garden")
 
 
-def offer(data: bytes) -> None:
+def try_decode(data: bytes) -> None:
     """Decode the bytes as `decoding.try_decode` does. That module would import the codecs before instrumentation."""
     try:
         codec.decode(data)
@@ -31,5 +31,5 @@ def offer(data: bytes) -> None:
 
 
 if __name__ == "__main__":
-    atheris.Setup(sys.argv, offer)
+    atheris.Setup(sys.argv, try_decode)
     atheris.Fuzz()

@@ -22,35 +22,35 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgpack import packb, unpackb
 
-from tests.fuzz.frames import HEADER, TAG, Frames, golden
+from tests.fuzz.frames import HEADER, TAG, FrameMutator, golden
 from tests.property.test_wire_properties import FRAMES, JUNK
 from zhero.codec import frames as wire
 from zhero.codec import values as codec
 from zhero.errors import ParamsInvalid
 
 SEED = 20_261_124
-ROUND = 10_000
+MEMORY_CHECK_INTERVAL = 10_000
 """Number of frames between two measurements of memory."""
 
 
 @dataclass(slots=True)
-class Found:
+class DecodeStats:
     """The measurements of one fuzzing run."""
 
     frames: int = 0
-    taken: int = 0
+    accepted: int = 0
     longest_ms: float = 0.0
     grown_mib: float = 0.0
     seconds: float = 0.0
 
     def __str__(self) -> str:
         return (
-            f"{self.frames:,} frames in {self.seconds:.0f} s, {self.taken:,} accepted, slowest decode "
+            f"{self.frames:,} frames in {self.seconds:.0f} s, {self.accepted:,} accepted, slowest decode "
             f"{self.longest_ms:.1f} ms, memory +{self.grown_mib:.1f} MiB"
         )
 
 
-def offer(data: bytes, tag: bytes = TAG) -> bool:
+def try_decode(data: bytes, tag: bytes = TAG) -> bool:
     """Decode bytes as job arguments and as a frame, and return whether they are a valid frame.
 
     Raises:
@@ -65,36 +65,36 @@ def offer(data: bytes, tag: bytes = TAG) -> bool:
         frame = wire.decode(data, tag)
     except wire.WireError:
         return False
-    again = wire.encode(frame, tag)
-    assert repr(wire.decode(again, tag)) == repr(frame), data.hex()
+    encoded = wire.encode(frame, tag)
+    assert repr(wire.decode(encoded, tag)) == repr(frame), data.hex()
     return True
 
 
-def by_chance(count: int, seed: int = SEED) -> Found:
+def fuzz_randomly(count: int, seed: int = SEED) -> DecodeStats:
     """Decode `count` frames from `FrameMutator`."""
-    frames, found = Frames(seed), Found()
+    frames, stats = FrameMutator(seed), DecodeStats()
     began = time.monotonic()
-    for _ in range(ROUND // 10):  # warm up tables and caches
-        offer(frames.mutated())
+    for _ in range(MEMORY_CHECK_INTERVAL // 10):  # warm up tables and caches
+        try_decode(frames.mutated())
     before = resident_mib()
     for number in range(count):
         data = frames.mutated()
         started = time.process_time()
         try:
-            found.taken += offer(data)
+            stats.accepted += try_decode(data)
         except BaseException as error:
             error.add_note(f"frame {number} of seed {seed}: {data.hex()}")
             raise
-        found.longest_ms = max(found.longest_ms, (time.process_time() - started) * 1000)
-        if number % ROUND == 0:
-            found.grown_mib = max(found.grown_mib, resident_mib() - before)
-    found.frames, found.seconds = count, time.monotonic() - began
-    return found
+        stats.longest_ms = max(stats.longest_ms, (time.process_time() - started) * 1000)
+        if number % MEMORY_CHECK_INTERVAL == 0:
+            stats.grown_mib = max(stats.grown_mib, resident_mib() - before)
+    stats.frames, stats.seconds = count, time.monotonic() - began
+    return stats
 
 
-def by_hypothesis(count: int) -> Found:
+def fuzz_with_hypothesis(count: int) -> DecodeStats:
     """Decode frames that hypothesis generates: intact, truncated, overwritten, and with one field replaced."""
-    found = Found()
+    stats = DecodeStats()
     began = time.monotonic()
     before = resident_mib()
 
@@ -102,30 +102,35 @@ def by_hypothesis(count: int) -> Found:
         max_examples=count, deadline=None, database=None, phases=[Phase.generate], suppress_health_check=[*HealthCheck]
     )
     @given(FRAMES, st.integers(0, 2**32), JUNK, st.binary(max_size=6))
-    def feed(frame: wire.Frame, where: int, junk: object, put: bytes) -> None:
+    def feed(frame: wire.Frame, where: int, junk: object, patch: bytes) -> None:
         data = wire.encode(frame, TAG)
         row = unpackb(data[len(HEADER) :])
         inner = row
         while True:
-            place = where % len(inner)
+            index = where % len(inner)
             where //= len(inner)
-            if not isinstance(inner[place], list) or not inner[place] or where % 5 == 0:
+            if not isinstance(inner[index], list) or not inner[index] or where % 5 == 0:
                 break
-            inner = inner[place]
-        inner[place] = junk
-        for one in (data, HEADER + packb(row), data[: where % len(data)], _with(data, where % len(data), put)):
-            found.frames += 1
+            inner = inner[index]
+        inner[index] = junk
+        for variant in (
+            data,
+            HEADER + packb(row),
+            data[: where % len(data)],
+            _overwrite(data, where % len(data), patch),
+        ):
+            stats.frames += 1
             started = time.process_time()
-            found.taken += offer(one)
-            found.longest_ms = max(found.longest_ms, (time.process_time() - started) * 1000)
+            stats.accepted += try_decode(variant)
+            stats.longest_ms = max(stats.longest_ms, (time.process_time() - started) * 1000)
 
     feed()
-    found.grown_mib, found.seconds = resident_mib() - before, time.monotonic() - began
-    return found
+    stats.grown_mib, stats.seconds = resident_mib() - before, time.monotonic() - began
+    return stats
 
 
-def _with(data: bytes, place: int, put: bytes) -> bytes:
-    return data[:place] + put + data[place + len(put) :]
+def _overwrite(data: bytes, index: int, patch: bytes) -> bytes:
+    return data[:index] + patch + data[index + len(patch) :]
 
 
 # --- atheris ------------------------------------------------------------------------------------------------------
@@ -136,7 +141,7 @@ def has_atheris() -> bool:
     return importlib.util.find_spec("atheris") is not None
 
 
-def by_coverage(count: int) -> str:
+def fuzz_with_atheris(count: int) -> str:
     """Run atheris for `count` frames and return its summary. It runs in a subprocess, because it exits when done.
 
     Raises:
@@ -148,11 +153,11 @@ def by_coverage(count: int) -> str:
         for number, data in enumerate(golden()):
             (corpus / str(number)).write_bytes(data)
         command = [sys.executable, "-m", "tests.fuzz.coverage", f"-runs={count}", f"-artifact_prefix={folder}/"]
-        ended = subprocess.run(
+        process = subprocess.run(
             [*command, f"-seed={SEED}", "-max_len=4096", str(corpus)], capture_output=True, text=True, check=False
         )
-    lines = ended.stderr.strip().splitlines()
-    if ended.returncode or not any("Done" in line for line in lines):
+    lines = process.stderr.strip().splitlines()
+    if process.returncode or not any("Done" in line for line in lines):
         raise AssertionError("\n".join(lines[-60:]))
     reached = [line for line in lines if "cov:" in line]
     return f"{next(line for line in lines if 'Done' in line)}; {reached[-1].strip() if reached else ''}"

@@ -27,7 +27,7 @@ TAG = wire.cluster_tag("garden")
 """The cluster tag of the golden frames."""
 HEADER = b"zh\x01"
 RANDOM_MAX_BYTES = 300
-DEEP = 3_000
+NESTING_DEPTH = 3_000
 """A nesting depth that exceeds msgpack's limit."""
 
 
@@ -36,7 +36,7 @@ def golden() -> list[bytes]:
     return [path.read_bytes() for path in sorted(GOLDEN.glob("*.bin"))]
 
 
-class Frames:
+class FrameMutator:
     """An endless source of mutated frames.
 
     Args:
@@ -47,43 +47,43 @@ class Frames:
     def __init__(self, seed: int, tag: bytes = TAG, seeds: list[bytes] | None = None) -> None:
         self._rng = Random(seed)
         self._rows = [_tagged(unpackb(data[len(HEADER) :]), tag) for data in (golden() if seeds is None else seeds)]
-        self._whole = [HEADER + packb(row) for row in self._rows]
-        self._ways: list[Callable[[], bytes]] = [
+        self._encoded = [HEADER + packb(row) for row in self._rows]
+        self._mutations: list[Callable[[], bytes]] = [
             self._random,
             self._truncated,
             self._flipped,
             self._structured,
-            self._liar,
+            self._false_length,
         ]
 
     def mutated(self) -> bytes:
         """Return the next mutated frame."""
-        return self._rng.choice(self._ways)()
+        return self._rng.choice(self._mutations)()
 
     def _random(self) -> bytes:
         data = self._rng.randbytes(self._rng.randrange(RANDOM_MAX_BYTES))
         return HEADER + data if self._rng.random() < 0.5 else data
 
     def _truncated(self) -> bytes:
-        data = self._rng.choice(self._whole)
+        data = self._rng.choice(self._encoded)
         if self._rng.random() < 0.2:
             return data + self._rng.randbytes(self._rng.randrange(1, 20))
         return data[: self._rng.randrange(len(data))]
 
     def _flipped(self) -> bytes:
-        rng, data = self._rng, bytearray(self._rng.choice(self._whole))
+        rng, data = self._rng, bytearray(self._rng.choice(self._encoded))
         for _ in range(rng.randint(1, 8)):
-            place = rng.randrange(len(data))
+            index = rng.randrange(len(data))
             match rng.randrange(4):
                 case 0:
-                    data[place] ^= 1 << rng.randrange(8)
+                    data[index] ^= 1 << rng.randrange(8)
                 case 1:
-                    data[place] = rng.randrange(256)
+                    data[index] = rng.randrange(256)
                 case 2:
-                    data[place] = rng.randrange(0xC0, 0xE0)  # a msgpack type marker
+                    data[index] = rng.randrange(0xC0, 0xE0)  # a msgpack type marker
                 case _:
-                    end = min(len(data), place + rng.randint(1, 8))
-                    data[place:end] = rng.randbytes(rng.randrange(8))
+                    end = min(len(data), index + rng.randint(1, 8))
+                    data[index:end] = rng.randbytes(rng.randrange(8))
                     if not data:
                         return b""
         return bytes(data)
@@ -92,38 +92,38 @@ class Frames:
         rng = self._rng
         row = unpackb(packb(rng.choice(self._rows)))
         for _ in range(rng.randint(1, 3)):
-            inner, place = self._place(row)
+            inner, index = self._choose_field(row)
             match rng.randrange(6):
                 case 0:
-                    del inner[place]
+                    del inner[index]
                 case 1:
-                    inner.insert(place, self._junk())
+                    inner.insert(index, self._junk())
                 case 2:
                     inner.append(self._junk())
                 case 3:
                     other = rng.randrange(len(inner))
-                    inner[place], inner[other] = inner[other], inner[place]
+                    inner[index], inner[other] = inner[other], inner[index]
                 case 4:
-                    inner[place] = [inner[place]] * rng.randrange(4)
+                    inner[index] = [inner[index]] * rng.randrange(4)
                 case _:
-                    inner[place] = self._junk()
+                    inner[index] = self._junk()
             if not row:
                 break
         return HEADER + packb(row)
 
-    def _place(self, row: list[Any]) -> tuple[list[Any], int]:
+    def _choose_field(self, row: list[Any]) -> tuple[list[Any], int]:
         """Choose a random field at any depth, and return its array and its index."""
         inner = row
         while True:
-            place = self._rng.randrange(len(inner))
-            deeper = inner[place]
+            index = self._rng.randrange(len(inner))
+            deeper = inner[index]
             if not isinstance(deeper, list) or not deeper or self._rng.random() < 0.2:
-                return inner, place
+                return inner, index
             inner = deeper
 
     def _junk(self) -> Any:
         rng = self._rng
-        made: list[Callable[[], Any]] = [
+        factories: list[Callable[[], Any]] = [
             lambda: None,
             lambda: rng.random() < 0.5,
             lambda: rng.choice((-1, 0, 1, 2**31, 2**63 - 1, 2**63, 2**64 - 1, -(2**63))),
@@ -138,25 +138,25 @@ class Frames:
             lambda: ExtType(rng.randrange(0, 100), rng.randbytes(rng.randrange(10))),
             lambda: Timestamp(rng.randrange(2**32), 0),
         ]
-        return rng.choice(made)()
+        return rng.choice(factories)()
 
-    def _liar(self) -> bytes:
+    def _false_length(self) -> bytes:
         rng = self._rng
-        data = rng.choice(self._whole)
-        place = rng.randrange(len(HEADER), len(data))
+        data = rng.choice(self._encoded)
+        index = rng.randrange(len(HEADER), len(data))
         size = rng.choice((0xFFFF, 0xFFFFFF, 0x7FFFFFFF, 0xFFFFFFFF))
-        lie = [
+        bad_headers = [
             b"\xdd" + size.to_bytes(4),  # array
             b"\xdf" + size.to_bytes(4),  # map
             b"\xc6" + size.to_bytes(4),  # bin
             b"\xdb" + size.to_bytes(4),  # str
             b"\xc9" + size.to_bytes(4) + b"\x05",  # ext
-            b"\x91" * rng.randrange(1, DEEP),
-            b"\x81\xa1a" * rng.randrange(1, DEEP),
+            b"\x91" * rng.randrange(1, NESTING_DEPTH),
+            b"\x81\xa1a" * rng.randrange(1, NESTING_DEPTH),
             b"\xd4" + rng.randbytes(2),
             b"\xc1",
         ]
-        return data[:place] + rng.choice(lie) + data[place:]
+        return data[:index] + rng.choice(bad_headers) + data[index:]
 
 
 def _tagged(row: list[Any], tag: bytes) -> list[Any]:

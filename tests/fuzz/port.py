@@ -30,7 +30,7 @@ from zhero.core.schema.requests import ClusterStatus, GetStatus
 
 CLUSTER = "fuzz"
 BATCH = 20
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 GROWTH_MAX_MIB = 256
 DESCRIPTORS_MAX = 600
 MODULE = "tests.fuzz.attack"
@@ -46,29 +46,29 @@ def triple(number: int) -> int:
     return 3 * number
 
 
-class Wrongs(logging.Handler):
+class ErrorCollector(logging.Handler):
     """Collects exceptions from the event loop, and log records that report an exception or a bug."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[str] = []
+        self.errors: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info or "bug" in record.getMessage():
-            self.found.append(self.format(record))
+            self.errors.append(self.format(record))
 
-    def of_loop(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        self.found.append(f"{context['message']}: {error!r}")
+        self.errors.append(f"{context['message']}: {error!r}")
         loop.default_exception_handler(context)
 
 
 @dataclass(slots=True)
-class Seen:
+class PortStats:
     """The measurements of one fuzzing run against a live cluster."""
 
-    who: str
-    said: int = 0
+    role: str
+    sent_count: int = 0
     jobs: int = 0
     seconds: float = 0.0
     grown_mib: float = 0.0
@@ -77,9 +77,9 @@ class Seen:
     dropped: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        dropped = ", ".join(f"{why} {count:,}" for why, count in sorted(self.dropped.items()))
+        dropped = ", ".join(f"{reason} {count:,}" for reason, count in sorted(self.dropped.items()))
         return (
-            f"{self.who}: {self.said:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs succeeded, the slowest "
+            f"{self.role}: {self.sent_count:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs succeeded, the slowest "
             f"after {self.longest_s:.2f} s; memory +{self.grown_mib:.1f} MiB, at most {self.descriptors} descriptors; "
             f"{dropped}"
         )
@@ -87,10 +87,10 @@ class Seen:
 
 @contextlib.asynccontextmanager
 async def attacker(
-    who: str, count: int, seed: int, environment: dict[str, str]
+    role: str, count: int, seed: int, environment: dict[str, str]
 ) -> AsyncGenerator[asyncio.subprocess.Process]:
     child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-u", "-m", MODULE, who, str(count), str(seed)),
+        *(sys.executable, "-u", "-m", MODULE, role, str(count), str(seed)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         env={**os.environ, **environment},
@@ -103,17 +103,17 @@ async def attacker(
         await child.wait()
 
 
-async def attacked(who: str, count: int, seed: int = 1) -> Seen:
+async def fuzz_cluster(role: str, count: int, seed: int = 1) -> PortStats:
     """Send `count` fuzzed frames to a working cluster in the given role, and return the measurements.
 
     Raises:
         AssertionError: One of the conditions in the module docstring does not hold.
     """
-    seen, wrongs, secret = Seen(who), Wrongs(), generate()
-    asyncio.get_running_loop().set_exception_handler(wrongs.of_loop)
+    stats, collector, secret = PortStats(role), ErrorCollector(), generate()
+    asyncio.get_running_loop().set_exception_handler(collector.handle_loop_error)
     loggers = [logging.getLogger(name) for name in ("zhero", "asyncio")]
     for logger in loggers:
-        logger.addHandler(wrongs)
+        logger.addHandler(collector)
     try:
         with tempfile.TemporaryDirectory(prefix="zhero-fuzz-") as folder:
             common: dict[str, Any] = {"cluster": CLUSTER, "secret": secret, "runtime_dir": folder, "data_dir": "none"}
@@ -123,68 +123,68 @@ async def attacked(who: str, count: int, seed: int = 1) -> Seen:
                 zhero.Node([double, triple], name="two", **common) as two,
             ):
                 await until(lambda: alive(one, "two") and alive(two, "one"), "the two nodes did not find each other")
-                me = next(it for it in one.members() if it.is_me)
+                local = next(member for member in one.members() if member.is_me)
                 environment = {
-                    "ENDPOINT": me.endpoint,
-                    "BEATS": await beats_of(one),
+                    "ENDPOINT": local.endpoint,
+                    "BEATS": await heartbeat_endpoint_of(one),
                     "ZHERO_CLUSTER": CLUSTER,
                     "ZHERO_SECRET": secret,
                     "ZHERO_RUNTIME_DIR": folder,
                 }
-                await work(one, two, seen)
+                await run_jobs(one, two, stats)
                 before, began = resident_mib(), time.monotonic()
-                async with attacker(who, count, seed, environment) as child:
+                async with attacker(role, count, seed, environment) as child:
                     assert child.stdout is not None
-                    saying = asyncio.ensure_future(child.stdout.readline())
-                    while not saying.done():
-                        await work(one, two, seen)
-                        seen.grown_mib = max(seen.grown_mib, resident_mib() - before)
-                        seen.descriptors = max(seen.descriptors, len(os.listdir("/dev/fd")))
-                        assert not wrongs.found, wrongs.found
-                    told = (await saying).decode()
-                    assert told.startswith("sent "), f"the fuzzing process ended early: {told!r}"
-                    seen.said = int(told.split()[1])
-                seen.seconds = time.monotonic() - began
+                    reading = asyncio.ensure_future(child.stdout.readline())
+                    while not reading.done():
+                        await run_jobs(one, two, stats)
+                        stats.grown_mib = max(stats.grown_mib, resident_mib() - before)
+                        stats.descriptors = max(stats.descriptors, len(os.listdir("/dev/fd")))
+                        assert not collector.errors, collector.errors
+                    output = (await reading).decode()
+                    assert output.startswith("sent "), f"the fuzzing process ended early: {output!r}"
+                    stats.sent_count = int(output.split()[1])
+                stats.seconds = time.monotonic() - began
                 await until(lambda: alive(one, "two") and alive(two, "one"), "the two nodes no longer see each other")
-                await work(one, two, seen)
-                seen.dropped = dict((await one.stats()).dropped)
+                await run_jobs(one, two, stats)
+                stats.dropped = dict((await one.stats()).dropped)
     finally:
         for logger in loggers:
-            logger.removeHandler(wrongs)
-    assert not wrongs.found, wrongs.found
-    assert seen.said >= count
-    assert seen.grown_mib < GROWTH_MAX_MIB, seen
-    assert seen.descriptors < DESCRIPTORS_MAX, seen
-    return seen
+            logger.removeHandler(collector)
+    assert not collector.errors, collector.errors
+    assert stats.sent_count >= count
+    assert stats.grown_mib < GROWTH_MAX_MIB, stats
+    assert stats.descriptors < DESCRIPTORS_MAX, stats
+    return stats
 
 
-async def work(one: zhero.Node, two: zhero.Node, seen: Seen) -> None:
+async def run_jobs(one: zhero.Node, two: zhero.Node, stats: PortStats) -> None:
     """Run a batch of async and sync jobs on each node, and check their results."""
     began = time.monotonic()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for node, task, times in ((one, double, 2), (two, double, 2), (one, triple, 3), (two, triple, 3)):
             jobs = await node.enqueue_many(task, [{"number": number} for number in range(BATCH)])
             assert [await job.result() for job in jobs] == [times * number for number in range(BATCH)]
-            seen.jobs += len(jobs)
+            stats.jobs += len(jobs)
             await asyncio.sleep(0)
-    seen.longest_s = max(seen.longest_s, time.monotonic() - began)
+    stats.longest_s = max(stats.longest_s, time.monotonic() - began)
 
 
-async def until(holds: Any, what: str) -> None:
+async def until(condition: Any, failure_message: str) -> None:
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while not holds():
+        async with asyncio.timeout(TIMEOUT_S):
+            while not condition():
                 await asyncio.sleep(0.05)
     except TimeoutError:
-        raise AssertionError(what) from None
+        raise AssertionError(failure_message) from None
 
 
 def alive(node: zhero.Node, name: str) -> bool:
-    return any(it.name == name and it.standing == "alive" for it in node.members())
+    return any(member.name == name and member.standing == "alive" for member in node.members())
 
 
-async def beats_of(node: zhero.Node) -> str:
+async def heartbeat_endpoint_of(node: zhero.Node) -> str:
     """Return the node's heartbeat endpoint."""
     answer = await node.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
-    return next(it.member.heartbeat_endpoint for it in answer.members if it.member.name == node.name)
+    return next(member.member.heartbeat_endpoint for member in answer.members if member.member.name == node.name)

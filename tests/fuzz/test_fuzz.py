@@ -15,21 +15,21 @@ ROUNDS = 40
 
 
 def test_codecs_raise_only_documented_errors_on_random_input() -> None:
-    found = decoding.by_chance(CODEC_COUNT)
-    assert 0 < found.taken < CODEC_COUNT
-    assert found.grown_mib < 64
+    stats = decoding.fuzz_randomly(CODEC_COUNT)
+    assert 0 < stats.accepted < CODEC_COUNT
+    assert stats.grown_mib < 64
 
 
 def test_codecs_raise_only_documented_errors_on_generated_frames() -> None:
-    assert decoding.by_hypothesis(HYPOTHESIS_COUNT).taken
+    assert decoding.fuzz_with_hypothesis(HYPOTHESIS_COUNT).accepted
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_false_messages_from_member_crash_no_engine(seed: int) -> None:
-    assert mad.gone_mad(seed, ROUNDS) > ROUNDS
+    assert mad.run_byzantine_member(seed, ROUNDS) > ROUNDS
 
 
-@pytest.mark.parametrize("who", ["outsider", "insider", "byzantine"])
-def test_cluster_keeps_running_jobs_while_ports_are_fuzzed(who: str) -> None:
-    seen = asyncio.run(port.attacked(who, PORT_COUNT))
-    assert seen.dropped
+@pytest.mark.parametrize("role", ["outsider", "insider", "byzantine"])
+def test_cluster_keeps_running_jobs_while_ports_are_fuzzed(role: str) -> None:
+    stats = asyncio.run(port.fuzz_cluster(role, PORT_COUNT))
+    assert stats.dropped
