@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.web_server import PATIENCE_S, environment, served, until
+from tests.integration.web_server import TIMEOUT_S, environment, served, until
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3")
@@ -37,15 +37,19 @@ TRIES = 5
 
 
 def members_count(folder: Path) -> int:
-    told = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-m", "zhero", "members", "--json"],
         cwd=folder,
         env=environment(folder),
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
     )
-    return sum(it["standing"] == "alive" for it in json.loads(told.stdout)) if told.returncode == 0 else 0
+    return (
+        sum(member["standing"] == "alive" for member in json.loads(completed.stdout))
+        if completed.returncode == 0
+        else 0
+    )
 
 
 def post_order(ask: Callable[..., Any]) -> Any:
@@ -64,15 +68,15 @@ def test_job_finishes_after_its_web_worker_is_killed(name: str, tmp_path: Path) 
     (folder / "zhero.toml").touch()
     with served(folder, *SERVERS[name]) as ask, ThreadPoolExecutor(2 * WORKERS) as users:
 
-        def all_work() -> bool:  # a Flask worker starts its node on its first request
+        def all_workers_joined() -> bool:  # a Flask worker starts its node on its first request
             list(users.map(post_order, [ask] * 2 * WORKERS))
             return members_count(folder) == WORKERS
 
         for _ in range(TRIES):
-            until(all_work)
-            taken = [until(lambda: post_order(ask)) for _ in range(ORDERS)]
-            os.kill(taken[-1]["worker"], signal.SIGKILL)
-            receipts = [until(lambda job=job: receipt_of(ask, job["id"])) for job in taken]
+            until(all_workers_joined)
+            accepted = [until(lambda: post_order(ask)) for _ in range(ORDERS)]
+            os.kill(accepted[-1]["worker"], signal.SIGKILL)
+            receipts = [until(lambda job=job: receipt_of(ask, job["id"])) for job in accepted]
             assert {(receipt["order"], receipt["cents"]) for receipt in receipts} == {(17, 6499)}
             # the job started on the killed worker and ran again
             if max(receipt["attempt"] for receipt in receipts) > 1:

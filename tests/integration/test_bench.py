@@ -22,7 +22,7 @@ from bench.measure import BenchmarkError, Report
 from bench.pages import SCREENS
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 100.0
+TIMEOUT_S = 100.0
 
 LOCAL = [
     ("enqueue, one by one", "bare loop"),
@@ -103,12 +103,12 @@ CURVE = [
     ("with keys: round trip, p50", "one secret"),
     ("with keys: round trip, p99", "one secret"),
 ]
-BY_DOOR = [
-    (f"{door}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for door in ENQUEUE_METHODS
+BY_METHOD = [
+    (f"{method}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for method in ENQUEUE_METHODS
 ]
 CPU_JOBS = [("cpu jobs, 2 nodes", "1 node")]
 PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
-CROWD = [
+CLUSTER = [
     ("convergence, 10 nodes", "bare sockets"),
     *([("idle traffic, 10 nodes", "heartbeats only")] if sys.platform == "linux" else []),
     ("convergence, 20 simulated", "3 simulated"),
@@ -117,7 +117,7 @@ CROWD = [
 
 def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", f"bench.{script}", *options]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         ("local", ["--jobs", "1000", "--repeats", "1", "--cpu"], LOCAL, 1),
         ("baseline", ["--jobs", "2500", "--repeats", "2"], BASELINE, 2),
         ("throughput", ["--quick", "--jobs", "1200", "--repeats", "1"], THROUGHPUT, 1),
-        ("doors", ["--jobs", "200", "--repeats", "1"], BY_DOOR, 1),
+        ("doors", ["--jobs", "200", "--repeats", "1"], BY_METHOD, 1),
         ("memory", ["--jobs", "5000", "--repeats", "1"], MEMORY, 1),
         ("startup", ["--repeats", "1"], STARTUP, 1),
         ("journal", ["--jobs", "200", "--repeats", "1"], JOURNAL, 1),
@@ -141,7 +141,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         (
             "scale",
             ["--quick", "--repeats", "1", "--nodes", "20", "--only", "real", "--only", "sim"],
-            CROWD,
+            CLUSTER,
             1,
         ),
     ],
@@ -149,27 +149,29 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
 def test_benchmark_prints_valid_json_report(
     script: str, options: list[str], expected: list[tuple[str, str]], rounds: int
 ) -> None:
-    ended = bench(script, "--json", *options)
-    assert (ended.returncode, ended.stderr) == (0, "")
-    told: dict[str, Any] = json.loads(ended.stdout)
-    assert told["machine"].keys() >= {"system", "processor", "cores", "python", "zhero", "pyzmq", "libzmq", "msgpack"}
-    assert told["options"]["repeats"] == rounds
-    assert [(measure["name"], measure["against"]) for measure in told["measures"]] == expected
-    for measure in told["measures"]:
+    process = bench(script, "--json", *options)
+    assert (process.returncode, process.stderr) == (0, "")
+    report: dict[str, Any] = json.loads(process.stdout)
+    assert report["machine"].keys() >= {"system", "processor", "cores", "python", "zhero", "pyzmq", "libzmq", "msgpack"}
+    assert report["options"]["repeats"] == rounds
+    assert [(measure["name"], measure["against"]) for measure in report["measures"]] == expected
+    for measure in report["measures"]:
         assert measure["rounds"] == len(measure["subject_rounds"]) == len(measure["baseline_rounds"]) == rounds
         for side in ("subject", "baseline", "ratio"):
-            spread = measure[side]
-            assert 0 < spread["min"] <= spread["median"] <= spread["p99"] <= spread["max"] < math.inf, measure["name"]
-    assert told["wrong"] == []
-    assert told["counts"]
-    for name, count in told["counts"].items():
+            summary = measure[side]
+            assert 0 < summary["min"] <= summary["median"] <= summary["p99"] <= summary["max"] < math.inf, measure[
+                "name"
+            ]
+    assert report["wrong"] == []
+    assert report["counts"]
+    for name, count in report["counts"].items():
         assert count["counted"] == count["expected"], name
 
 
 def test_local_benchmark_counts_every_run() -> None:
     """The counts include the warm-up round and the two measured rounds."""
-    ended = bench("local", "--json", "--jobs", "100", "--repeats", "2")
-    counts = {name: count["counted"] for name, count in json.loads(ended.stdout)["counts"].items()}
+    process = bench("local", "--json", "--jobs", "100", "--repeats", "2")
+    counts = {name: count["counted"] for name, count in json.loads(process.stdout)["counts"].items()}
     assert counts == {
         "enqueue, one by one": 300,
         "enqueue, 100 in flight": 300,
@@ -188,9 +190,9 @@ def test_local_benchmark_counts_every_run() -> None:
 
 
 def test_cpu_profile_reports_time_by_part() -> None:
-    ended = bench("shares", "--seconds", "0.3", "--only", "many")
-    assert ended.returncode == 0, ended.stderr
-    _, *lines = ended.stdout.splitlines()
+    process = bench("shares", "--seconds", "0.3", "--only", "many")
+    assert process.returncode == 0, process.stderr
+    _, *lines = process.stdout.splitlines()
     assert [line.partition("  ")[0] for line in lines] == ["many, producer", "many, worker"]
     for line in lines:
         shares = {part: int(share) for part, share in re.findall(r"(\w+) (\d+)%", line)}
@@ -199,20 +201,20 @@ def test_cpu_profile_reports_time_by_part() -> None:
 
 
 def test_default_output_is_a_text_table() -> None:
-    ended = bench("startup", "--repeats", "1")
-    assert (ended.returncode, ended.stderr) == (0, "")
-    assert "first job" in ended.stdout
-    assert "counted: 12 of 12" in ended.stdout
+    process = bench("startup", "--repeats", "1")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert "first job" in process.stdout
+    assert "counted: 12 of 12" in process.stdout
 
 
 def test_only_kill_runs_one_part_and_counts_each_kill() -> None:
-    ended = bench("members", "--quick", "--json", "--repeats", "2", "--only", "kill")
-    assert (ended.returncode, ended.stderr) == (0, "")
-    told = json.loads(ended.stdout)
-    (measure,) = told["measures"]
+    process = bench("members", "--quick", "--json", "--repeats", "2", "--only", "kill")
+    assert (process.returncode, process.stderr) == (0, "")
+    report = json.loads(process.stdout)
+    (measure,) = report["measures"]
     assert (measure["name"], measure["rounds"]) == ("SIGKILL to dead", 2)
-    assert told["counts"] == {"declared dead after SIGKILL": {"expected": 4, "counted": 4}}
-    assert told["options"]["profile"] == "fast"
+    assert report["counts"] == {"declared dead after SIGKILL": {"expected": 4, "counted": 4}}
+    assert report["options"]["profile"] == "fast"
 
 
 # --- counting runs ----------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-WAS = {
+BASELINE = {
     "round trip": {
         "enqueue": 23,
         "result": 17,
@@ -52,21 +52,21 @@ WAS = {
 
 
 @pytest.fixture(scope="module")
-def ways():
+def scenarios():
     command = [sys.executable, "-m", "bench.calls", "--json"]
     ended = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=100)
     assert ended.returncode == 0, ended.stderr
     return json.loads(ended.stdout)
 
 
-@pytest.mark.parametrize("way", WAS)
-def test_call_counts_stay_within_5_percent_of_the_baseline(way, ways):
-    stages = {stage: calls for stage, calls in ways[way].items() if calls and stage != "others"}
+@pytest.mark.parametrize("scenario", BASELINE)
+def test_call_counts_stay_within_5_percent_of_the_baseline(scenario, scenarios):
+    stages = {stage: calls for stage, calls in scenarios[scenario].items() if calls and stage != "others"}
     assert {"enqueue", "accept", "run"} <= stages.keys()
     for stage, calls in stages.items():
-        count, was = sum(calls.values()), WAS[way].get(stage, 0)
-        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls, baseline {was}: {calls}"
+        count, baseline = sum(calls.values()), BASELINE[scenario].get(stage, 0)
+        assert count <= math.ceil(1.05 * baseline), f"{stage}: {count} calls, baseline {baseline}: {calls}"
 
 
-def test_round_trip_takes_at_most_350_calls_including_asyncio(ways):
-    assert sum(sum(calls.values()) for calls in ways["round trip"].values()) <= 350
+def test_round_trip_takes_at_most_350_calls_including_asyncio(scenarios):
+    assert sum(sum(calls.values()) for calls in scenarios["round trip"].values()) <= 350

@@ -10,7 +10,7 @@ import zhero
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def save_much() -> None:
 async def test_retry_receives_the_last_checkpoint(task: zhero.Task) -> None:
     async with zhero.Node([task], cluster="saved") as node:
         job = await node.enqueue(task, {"pages": 40})
-        assert await job.result(PATIENCE_S) == [3, {"page": 40, "by": 2}]
+        assert await job.result(TIMEOUT_S) == [3, {"page": 40, "by": 2}]
 
 
 def test_checkpoints_work_with_a_synchronous_test_node() -> None:
@@ -80,7 +80,7 @@ def test_checkpoints_work_with_a_synchronous_test_node() -> None:
     try:
         job = in_a_thread.enqueue_soon(7)
         node.advance_sync(60)
-        assert job.result_sync(PATIENCE_S) == [3, {"page": 7, "by": 2}]
+        assert job.result_sync(TIMEOUT_S) == [3, {"page": 7, "by": 2}]
     finally:
         node.stop()
 
@@ -89,4 +89,4 @@ async def test_oversized_checkpoint_is_refused() -> None:
     async with TestNode([save_much]):
         job = await save_much.enqueue()
         with pytest.raises(zhero.JobFailed, match=r"state has 16387 bytes, more than 16384: store it"):
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)

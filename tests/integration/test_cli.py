@@ -101,20 +101,20 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def errors_of(done: subprocess.CompletedProcess[str]) -> list[str]:
+def errors_of(result: subprocess.CompletedProcess[str]) -> list[str]:
     """Return the error messages on stderr, without the log lines."""
-    return [line for line in done.stderr.splitlines() if line.startswith("zhero: ")]
+    return [line for line in result.stderr.splitlines() if line.startswith("zhero: ")]
 
 
-def until(condition: Callable[[], Any], what: str) -> None:
+def until(condition: Callable[[], Any], message: str) -> None:
     """Wait until the condition is true, or fail with the given message after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, message
         time.sleep(0.02)
 
 
-class Running:
+class RunningNode:
     """A running `zhero run` process. `log` is its output so far."""
 
     def __init__(self, process: subprocess.Popen[bytes], file: Path) -> None:
@@ -131,7 +131,7 @@ class Running:
 
 
 @contextmanager
-def running(project: Path, *argv: str) -> Generator[Running]:
+def running(project: Path, *argv: str) -> Generator[RunningNode]:
     """Start a node in its own process and wait until it is reachable. Kill it on exit if it still runs."""
     runtime_dir = Path(os.environ["ZHERO_RUNTIME_DIR"])
     before = set(runtime_dir.glob("*/*.json"))
@@ -140,7 +140,7 @@ def running(project: Path, *argv: str) -> Generator[Running]:
         process = subprocess.Popen(
             [sys.executable, "-m", "zhero", "run", *argv], cwd=project, stdout=log, stderr=subprocess.STDOUT
         )
-    node = Running(process, file)
+    node = RunningNode(process, file)
     try:
         until(
             lambda: process.poll() is not None or set(runtime_dir.glob("*/*.json")) - before, "the node did not start"
@@ -174,12 +174,12 @@ class Shell:
     def __call__(self, *argv: str, code: int = 0) -> str:
         """Run a command, check its exit code, and return its stdout, or its stderr if stdout is empty."""
         got = main(argv)
-        told = self._capture.readouterr()
-        assert got == code, told
+        output = self._capture.readouterr()
+        assert got == code, output
         if code:
-            assert told.err.startswith("zhero: ")
-            assert told.err.count("\n") == 1
-        return told.out or told.err
+            assert output.err.startswith("zhero: ")
+            assert output.err.count("\n") == 1
+        return output.out or output.err
 
     def read(self, *argv: str) -> Any:
         return json.loads(self(*argv, "--json"))
@@ -217,23 +217,23 @@ def test_jobs_are_enqueued_waited_for_and_counted(project: Path, zhero: Shell) -
 def test_top_reconnects_after_a_kill_and_exits_on_ctrl_c(project: Path) -> None:
     seen = project / "seen"
 
-    def pictures() -> list[Any]:
+    def samples() -> list[Any]:
         return [json.loads(line) for line in seen.read_text().splitlines()]
 
     with open(seen, "wb") as out, open(project / "stderr", "wb") as err:
         with running(project, "--name", "one") as node:
-            watching = subprocess.Popen(
+            top_process = subprocess.Popen(
                 [sys.executable, "-m", "zhero", "top", "--json", "--every", "0.1"], cwd=project, stdout=out, stderr=err
             )
-            until(lambda: len(pictures()) >= 2, "top printed no second sample")
-            assert [it["name"] for it in pictures()[-1]["status"]["members"]] == ["one"]
-            assert pictures()[-1]["stats"]["totals"]["dead"] == 0
+            until(lambda: len(samples()) >= 2, "top printed no second sample")
+            assert [member["name"] for member in samples()[-1]["status"]["members"]] == ["one"]
+            assert samples()[-1]["stats"]["totals"]["dead"] == 0
             node.stop(signal.SIGKILL)
         until(lambda: "; retrying" in (project / "stderr").read_text(), "top did not report the outage")
         with running(project, "--name", "two"):
-            until(lambda: pictures()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
-            watching.send_signal(signal.SIGINT)
-            assert watching.wait(PATIENCE_S) == 0
+            until(lambda: samples()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
+            top_process.send_signal(signal.SIGINT)
+            assert top_process.wait(PATIENCE_S) == 0
 
 
 def test_top_redraws_and_crops_on_a_terminal(project: Path) -> None:
@@ -241,15 +241,15 @@ def test_top_redraws_and_crops_on_a_terminal(project: Path) -> None:
     try:
         with running(project, "--name", "one"):
             env = {**os.environ, "COLUMNS": "30", "LINES": "8"}
-            watching = subprocess.Popen(
+            top_process = subprocess.Popen(
                 [sys.executable, "-m", "zhero", "top", "--every", "0.1"], cwd=project, env=env, stdout=theirs
             )
             shown = b""
             while shown.count(b"\x1b[H") < 3:
                 assert select.select([ours], [], [], PATIENCE_S)[0], shown
                 shown += os.read(ours, 65536)
-            watching.send_signal(signal.SIGINT)
-            assert watching.wait(PATIENCE_S) == 0
+            top_process.send_signal(signal.SIGINT)
+            assert top_process.wait(PATIENCE_S) == 0
     finally:
         os.close(theirs)
         os.close(ours)
@@ -335,7 +335,7 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "job", "complaint"),
+    ("setting", "job", "expected"),
     [
         ({"ZHERO_MAX_JOBS": "3"}, ("add", "-p", "a=1"), "3 jobs (max_jobs)"),
         ({"ZHERO_MAX_BYTES": "1000"}, ("child", "-p", "folder=" + "x" * 300), "max_bytes"),
@@ -344,7 +344,7 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
 def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
     setting: dict[str, str],
     job: tuple[str, ...],
-    complaint: str,
+    expected: str,
     project: Path,
     zhero: Shell,
     monkeypatch: pytest.MonkeyPatch,
@@ -352,11 +352,11 @@ def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
     for name, value in setting.items():
         monkeypatch.setenv(name, value)
     with running(project, "--workers", "0", "--drain-timeout", "0") as node:
-        kept = [zhero("enqueue", *job).strip() for _ in range(3)]
-        told = zhero("enqueue", *job, code=1)
-        assert complaint in told
-        assert "nothing was enqueued" in told
-        assert [job["id"] for job in zhero.read("jobs", "--name", job[0])] == kept
+        job_ids = [zhero("enqueue", *job).strip() for _ in range(3)]
+        output = zhero("enqueue", *job, code=1)
+        assert expected in output
+        assert "nothing was enqueued" in output
+        assert [job["id"] for job in zhero.read("jobs", "--name", job[0])] == job_ids
         assert node.stop() == 1
 
 
@@ -463,7 +463,7 @@ def test_third_signal_kills_a_node_with_a_blocked_loop(project: Path, zhero: She
         assert node.process.returncode == -signal.SIGINT
 
 
-def ended_by_signals(node: Running) -> bool:
+def ended_by_signals(node: RunningNode) -> bool:
     if node.process.poll() is None:
         node.process.send_signal(signal.SIGINT)  # Signals close together may count as one, so keep sending.
     return node.process.poll() is not None
@@ -488,9 +488,11 @@ def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> N
     assert line[9:12].isdigit()
 
 
-@pytest.mark.parametrize(("place", "name"), [("app:node", "from-app"), ("app:make", "from-factory")])
-def test_run_starts_a_node_imported_from_the_application(place: str, name: str, project: Path, zhero: Shell) -> None:
-    with running(project, place) as node:
+@pytest.mark.parametrize(("reference", "name"), [("app:node", "from-app"), ("app:make", "from-factory")])
+def test_run_starts_a_node_imported_from_the_application(
+    reference: str, name: str, project: Path, zhero: Shell
+) -> None:
+    with running(project, reference) as node:
         assert [member["name"] for member in zhero.read("members")] == [name]
         assert zhero("enqueue", "greet", "-p", "name=ann", "--wait") == '"hello ann"\n'
         assert node.stop() == 0
@@ -527,9 +529,9 @@ def test_reload_applies_edits_and_survives_a_broken_file(project: Path, zhero: S
 def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        done = failing_run(project, "--bind", f"tcp://127.0.0.1:{port}")
-    assert (done.returncode, done.stdout, len(errors_of(done))) == (1, "", 1)
-    assert f"{port}" in done.stderr
+        result = failing_run(project, "--bind", f"tcp://127.0.0.1:{port}")
+    assert (result.returncode, result.stdout, len(errors_of(result))) == (1, "", 1)
+    assert f"{port}" in result.stderr
 
 
 def test_unusable_runtime_directory_error_suggests_a_fix(
@@ -537,14 +539,14 @@ def test_unusable_runtime_directory_error_suggests_a_fix(
 ) -> None:
     (project / "taken").touch()
     monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(project / "taken"))
-    done = failing_run(project)
-    assert (done.returncode, done.stdout, len(errors_of(done))) == (1, "", 1)
-    assert "set ZHERO_RUNTIME_DIR" in done.stderr
+    result = failing_run(project)
+    assert (result.returncode, result.stdout, len(errors_of(result))) == (1, "", 1)
+    assert "set ZHERO_RUNTIME_DIR" in result.stderr
     assert "set ZHERO_RUNTIME_DIR" in zhero("status", code=1)
 
 
 @pytest.mark.parametrize(
-    ("argv", "complaint"),
+    ("argv", "expected"),
     [
         (["--workers", "-1"], "workers"),
         (["--workers", "many"], "workers"),
@@ -556,15 +558,15 @@ def test_unusable_runtime_directory_error_suggests_a_fix(
         (["app:node", "--workers", "3"], "--workers"),
     ],
 )
-def test_invalid_run_option_is_a_usage_error(argv: list[str], complaint: str, project: Path) -> None:
-    done = failing_run(project, *argv)
-    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
-    assert done.stderr.startswith("zhero: ")
-    assert complaint in done.stderr
+def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, project: Path) -> None:
+    result = failing_run(project, *argv)
+    assert (result.returncode, result.stdout, result.stderr.count("\n")) == (2, "", 1)
+    assert result.stderr.startswith("zhero: ")
+    assert expected in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "expected"),
     [
         ("def broken(:\n", "SyntaxError"),
         ("import nowhere_to_be_found\n", "ModuleNotFoundError"),
@@ -575,9 +577,9 @@ def test_invalid_run_option_is_a_usage_error(argv: list[str], complaint: str, pr
         ("import zhero\n\n@zhero.task(scope='some')\nasync def who(): ...\n", "scope"),
     ],
 )
-def test_invalid_task_file_prevents_startup(text: str, complaint: str, project: Path) -> None:
+def test_invalid_task_file_prevents_startup(text: str, expected: str, project: Path) -> None:
     (project / "tasks" / "bad.py").write_text(text)
-    done = failing_run(project)
-    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
-    assert "bad.py" in done.stderr
-    assert complaint in done.stderr
+    result = failing_run(project)
+    assert (result.returncode, result.stdout, result.stderr.count("\n")) == (2, "", 1)
+    assert "bad.py" in result.stderr
+    assert expected in result.stderr

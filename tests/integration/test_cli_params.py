@@ -23,7 +23,7 @@ def echo(
     mode: Literal["auto"] | int | None = None,
     unannotated=None,
 ):
-    return [repr(it) for it in (price, count, day, label, mode, unannotated) if it is not None]
+    return [repr(value) for value in (price, count, day, label, mode, unannotated) if value is not None]
 
 
 def enqueue(*arguments):
@@ -38,18 +38,18 @@ def enqueue(*arguments):
 
 def test_json_strings_are_converted_like_param_options():
     params = {"price": "1.5", "count": "3", "day": "2026-01-02", "mode": "auto"}
-    expected = [repr(it) for it in (Decimal("1.5"), 3, date(2026, 1, 2), "auto")]
+    expected = [repr(value) for value in (Decimal("1.5"), 3, date(2026, 1, 2), "auto")]
     assert json.loads(enqueue("--json", json.dumps(params)).stdout) == expected
     assert json.loads(enqueue(*[f"-p{name}={text}" for name, text in params.items()]).stdout) == expected
 
 
 @pytest.mark.parametrize("text", ["123", "null", "2026-01-02"])
 def test_json_string_stays_a_string_where_one_is_allowed(text):
-    done = enqueue("--json", json.dumps({"label": text, "unannotated": text}))
-    assert json.loads(done.stdout) == [repr(text)] * 2
+    result = enqueue("--json", json.dumps({"label": text, "unannotated": text}))
+    assert json.loads(result.stdout) == [repr(text)] * 2
 
 
 def test_unreadable_json_string_is_refused():
-    done = enqueue("--json", '{"price": "cheap"}')
-    assert done.returncode == 2
-    assert "argument 'price': 'cheap' cannot be parsed as Decimal" in done.stderr
+    result = enqueue("--json", '{"price": "cheap"}')
+    assert result.returncode == 2
+    assert "argument 'price': 'cheap' cannot be parsed as Decimal" in result.stderr

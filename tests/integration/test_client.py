@@ -50,11 +50,11 @@ from zhero.errors import (
 from zhero.runtime.network.transport import Transport
 
 CLUSTER = "client-test"
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 SPECS = [TaskSpec("add"), TaskSpec("tick", frequency_ms=3_600_000)]
 
 
-class HandNode:
+class ManualNode:
     """A real engine and transport without an executor. Started runs wait in `runs` until the test finishes them.
 
     Attributes:
@@ -64,24 +64,24 @@ class HandNode:
     """
 
     def __init__(self, cluster: str = CLUSTER, limits: Limits | None = None) -> None:
-        self.heard: list[Message] = []
-        self.deaf: list[type[Message]] = []
+        self.received: list[Message] = []
+        self.types_to_drop: list[type[Message]] = []
         self.frames_count = 0
-        self.mute = False
+        self.is_muted = False
         self.runs: list[Run] = []
         self._transport = Transport(cluster, self._receive, rng=Random(1))
-        self._life = Incarnation(NodeId(os.urandom(16)), 1, 0)
+        self._incarnation = Incarnation(NodeId(os.urandom(16)), 1, 0)
         self._cluster = cluster
         self._limits = limits or Limits()
         self._now_ms = 1_000
 
     def open(self, root: Path, bind: str = "tcp://127.0.0.1:0") -> None:
-        self.endpoint = self._transport.open(bind, self._life)
+        self.endpoint = self._transport.open(bind, self._incarnation)
         self._transport.listen()
-        member = MemberInfo(self._life, "hand", self.endpoint, os.getpid(), "0")
+        member = MemberInfo(self._incarnation, "hand", self.endpoint, os.getpid(), "0")
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
-        self.carry_out(self.engine.set_tasks(SPECS, self._now_ms))
-        entry = NodeEntry(self._life.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
+        self.apply_effects(self.engine.set_tasks(SPECS, self._now_ms))
+        entry = NodeEntry(self._incarnation.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
         Directory(root, self._cluster).announce(entry)
 
     def close(self) -> None:
@@ -89,42 +89,47 @@ class HandNode:
         self._transport.close()
         self._transport.term()
 
-    def work(self, slots: int) -> None:
-        self.carry_out(self.engine.set_capacity(slots, self._now_ms))
+    def set_capacity(self, slots: int) -> None:
+        self.apply_effects(self.engine.set_capacity(slots, self._now_ms))
 
-    def end(self, run: Run, outcome: Outcome, verdict: Disposition = Disposition.DONE) -> None:
-        self.carry_out(self.engine.handle_started([run.job], self._now_ms))
-        self.carry_out(self.engine.handle_finished([RunReport(run.job, run.attempt, verdict, outcome)], self._now_ms))
+    def finish(self, run: Run, outcome: Outcome, disposition: Disposition = Disposition.DONE) -> None:
+        self.apply_effects(self.engine.handle_started([run.job], self._now_ms))
+        self.apply_effects(
+            self.engine.handle_finished([RunReport(run.job, run.attempt, disposition, outcome)], self._now_ms)
+        )
 
-    def carry_out(self, effects: list[Effect]) -> None:
+    def apply_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Send) and not self.mute:
+            if isinstance(effect, Send) and not self.is_muted:
                 self._transport.send(effect.to, effect.frame)
             elif isinstance(effect, Start):
                 self.runs += effect.runs
 
     def _receive(self, frame: Frame, more: bool) -> None:
         self.frames_count += 1
-        kept: list[Message] = []
+        delivered: list[Message] = []
         for message in frame.messages:
-            if frame.to in (None, self._life):  # frames for other nodes still go to the engine, which must ignore them
-                self.heard.append(message)
-            if type(message) in self.deaf:
-                self.deaf.remove(type(message))
+            if frame.to in (
+                None,
+                self._incarnation,
+            ):  # frames for other nodes still go to the engine, which must ignore them
+                self.received.append(message)
+            if type(message) in self.types_to_drop:
+                self.types_to_drop.remove(type(message))
             else:
-                kept.append(message)
-        self.carry_out(self.engine.receive(Frame(frame.sender, frame.to, kept), self._now_ms))
+                delivered.append(message)
+        self.apply_effects(self.engine.receive(Frame(frame.sender, frame.to, delivered), self._now_ms))
         while self.engine.deadline_ms() == self._now_ms + 1:  # a long list is sent in parts, one per tick
             self._now_ms += 1
-            self.carry_out(self.engine.tick(self._now_ms))
+            self.apply_effects(self.engine.tick(self._now_ms))
 
     def calls(self, kind: type[Any]) -> list[Any]:
-        return [it.call for it in self.heard if isinstance(it, ClientRequest) and isinstance(it.call, kind)]
+        return [item.call for item in self.received if isinstance(item, ClientRequest) and isinstance(item.call, kind)]
 
 
 @asynccontextmanager
-async def hand_node(root: Path, bind: str = "tcp://127.0.0.1:0", **given: Any) -> AsyncGenerator[HandNode]:
-    node = HandNode(**given)
+async def manual_node(root: Path, bind: str = "tcp://127.0.0.1:0", **options: Any) -> AsyncGenerator[ManualNode]:
+    node = ManualNode(**options)
     node.open(root, bind)
     try:
         yield node
@@ -134,14 +139,14 @@ async def hand_node(root: Path, bind: str = "tcp://127.0.0.1:0", **given: Any) -
 
 async def until(condition: Callable[[], Any]) -> None:
     """Wait until the condition is true, with a time limit."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.005)
 
 
-def go(work: Coroutine[Any, Any, None]) -> None:
+def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(3 * PATIENCE_S):
+        async with asyncio.timeout(3 * TIMEOUT_S):
             await work
 
     asyncio.run(bounded())
@@ -152,31 +157,31 @@ def go(work: Coroutine[Any, Any, None]) -> None:
 
 def test_client_finds_the_node_on_this_host(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             status = await client.status()
             assert [member.name for member in status.members] == ["hand"]
             assert client.payload_max_bytes == Limits().payload_max_bytes
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_client_joins_an_endpoint_without_the_runtime_directory(own_runtime_dir: Path, tmp_path: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node:
+        async with manual_node(own_runtime_dir) as node:
             elsewhere = tmp_path / "elsewhere"
             async with Client(CLUSTER, [node.endpoint], runtime_dir=elsewhere, insecure=True) as client:
                 assert (await client.status()).members
             assert not elsewhere.exists()
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_dead_node_is_skipped_and_its_entry_removed(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        gone = HandNode()
+        gone = ManualNode()
         gone.open(own_runtime_dir)
         gone.close()
-        async with hand_node(own_runtime_dir):
+        async with manual_node(own_runtime_dir):
             assert len(Directory(own_runtime_dir, CLUSTER).entries()) == 2
             async with Client(CLUSTER) as client:
                 assert (await client.status()).members
@@ -184,20 +189,20 @@ def test_dead_node_is_skipped_and_its_entry_removed(own_runtime_dir: Path) -> No
             await Client(CLUSTER).__aenter__()
         assert Directory(own_runtime_dir, CLUSTER).entries() == []  # the entries of both closed nodes were removed
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_silent_endpoint_uses_only_its_share_of_the_timeout(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as stranger:
-            endpoint = f"tcp://127.0.0.1:{stranger.getsockname()[1]}"
+        with socket.create_server(("127.0.0.1", 0)) as silent_server:
+            endpoint = f"tcp://127.0.0.1:{silent_server.getsockname()[1]}"
             async with (
-                hand_node(own_runtime_dir) as node,
+                manual_node(own_runtime_dir) as node,
                 Client(CLUSTER, [endpoint, node.endpoint], 2.0, insecure=True) as client,
             ):
                 assert (await client.status()).members
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_no_running_node_raises_not_reached() -> None:
@@ -206,18 +211,18 @@ def test_no_running_node_raises_not_reached() -> None:
             async with Client(CLUSTER):
                 pass
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_silent_endpoint_raises_not_reached() -> None:
     async def work() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as stranger:
-            endpoint = f"tcp://127.0.0.1:{stranger.getsockname()[1]}"
+        with socket.create_server(("127.0.0.1", 0)) as silent_server:
+            endpoint = f"tcp://127.0.0.1:{silent_server.getsockname()[1]}"
             with pytest.raises(NotReached, match="does not answer"):
                 async with Client(CLUSTER, [endpoint], 0.2):
                     pass
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_unresolvable_endpoint_raises_not_reached() -> None:
@@ -226,17 +231,17 @@ def test_unresolvable_endpoint_raises_not_reached() -> None:
             async with Client(CLUSTER, ["tcp://no-such-host.invalid:1"], 0.3):
                 pass
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_node_of_another_cluster_rejects_the_client(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir, cluster="other") as node:
+        async with manual_node(own_runtime_dir, cluster="other") as node:
             with pytest.raises(NotReached, match="another cluster"):
-                async with Client(CLUSTER, [node.endpoint], PATIENCE_S, insecure=True):
+                async with Client(CLUSTER, [node.endpoint], TIMEOUT_S, insecure=True):
                     pass
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_unopened_client_raises_not_running() -> None:
@@ -245,7 +250,7 @@ def test_unopened_client_raises_not_running() -> None:
         with pytest.raises(NotRunning, match="async with"):
             await client.status()
 
-    go(work())
+    run_with_timeout(work())
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------
@@ -253,26 +258,26 @@ def test_unopened_client_raises_not_running() -> None:
 
 def test_client_enqueues_a_job_and_receives_its_result(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add", {"a": 1, "b": {2, 3}})
             (run,) = node.runs
             assert codec.decode(run.params) == {"a": 1, "b": {2, 3}}
-            waits = [asyncio.ensure_future(it) for it in (job.result(), client.result(job.id))]
-            await until(lambda: len(node.heard) >= 4)
-            node.end(run, Outcome(Status.SUCCEEDED, codec.encode((1, "x"), "result")))
-            assert await asyncio.gather(*waits) == [(1, "x"), (1, "x")]
+            waiting = [asyncio.ensure_future(item) for item in (job.result(), client.result(job.id))]
+            await until(lambda: len(node.received) >= 4)
+            node.finish(run, Outcome(Status.SUCCEEDED, codec.encode((1, "x"), "result")))
+            assert await asyncio.gather(*waiting) == [(1, "x"), (1, "x")]
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add")
             failure = Failure("ValueError", "no", "Traceback: there")
-            node.end(node.runs[0], Outcome(Status.FAILED, b"", failure), Disposition.DEAD)
+            node.finish(node.runs[0], Outcome(Status.FAILED, b"", failure), Disposition.DEAD)
             with pytest.raises(JobFailed, match="ValueError: no") as raised:
                 await client.result(job.id)
             assert raised.value.remote_traceback == "Traceback: there"
@@ -282,82 +287,82 @@ def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
             assert await client.retry(job.id) is False
             assert await client.failed_jobs() == {}
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_result_timeout_abandons_the_request_on_the_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
             with pytest.raises(TimeoutError):
                 await job.result(timeout=0.05)
-            await until(lambda: type(node.heard[-1]) is AbandonRequest)
+            await until(lambda: type(node.received[-1]) is AbandonRequest)
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_another_thread_can_wait_for_a_result(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(asyncio.to_thread(job.result_sync, PATIENCE_S))
+            waiting = asyncio.ensure_future(asyncio.to_thread(job.result_sync, TIMEOUT_S))
             await until(lambda: node.runs)
-            node.end(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
-            assert await waits == 7
+            node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
+            assert await waiting == 7
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             jobs = await client.enqueue_many("add", [{"a": number} for number in range(1000)])
             assert len({job.id for job in jobs}) == 1000
             assert len(node.calls(Enqueue)) == 1
             assert await client.queue_length("global") == 1000
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_batch_larger_than_a_message_is_rejected_unsent(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             large = {"a": b"x" * 500_000}
             with pytest.raises(ParamsInvalid, match="split"):
                 await client.enqueue_many("add", [large] * 5)
             assert await client.queue_length("global") == 0
             assert node.calls(Enqueue) == []
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_payload_over_the_cluster_limit_is_rejected_unsent(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(payload_max_bytes=100)
-        async with hand_node(own_runtime_dir, limits=limits) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir, limits=limits) as node, Client(CLUSTER) as client:
             with pytest.raises(ParamsInvalid, match="max_payload"):
                 await client.enqueue("add", {"a": "x" * 100})
             assert node.calls(Enqueue) == []
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_long_job_list_is_reassembled_from_parts(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(answer_max_bytes=2_000)
-        async with hand_node(own_runtime_dir, limits=limits), Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir, limits=limits), Client(CLUSTER) as client:
             jobs = await client.enqueue_many("add", [{"a": number} for number in range(200)])
             found = await client.all_jobs("add")
             assert set(found) == {job.id for job in jobs}
             assert sorted(view.params["a"] for view in found.values()) == list(range(200))
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_refusals_raise_the_matching_errors(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             with pytest.raises(TaskNotFound, match="missing"):
                 await client.enqueue("missing")
             with pytest.raises(AlreadyQueued, match="tick"):
@@ -371,12 +376,12 @@ def test_refusals_raise_the_matching_errors(own_runtime_dir: Path) -> None:
             with pytest.raises(ValueError, match="no queue 'bogus'"):
                 await client.queue_length("bogus")
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             job = await client.enqueue("add", run_in=3600)
             view = await client.job(job.id)
             assert (view.name, view.queue) == ("add", "delayed")
@@ -385,30 +390,30 @@ def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) 
             assert await client.queue_length("delayed") == 1
             assert (await client.stats()).totals["cancelled"] == 1
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_assigned_job_shows_the_name_of_its_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add")
             view = await client.job(job.id)
             assert (view.queue, view.node) == ("local", "hand")
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_periodic_task_can_be_stopped_and_started(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             assert await client.stop_task("tick") is True
             assert await client.stop_task("tick") is False
             assert [plan.stopped for plan in (await client.status()).plans] == [True]
             assert await client.start_task("tick") is True
             assert [plan.stopped for plan in (await client.status()).plans] == [False]
 
-    go(work())
+    run_with_timeout(work())
 
 
 # --- lost messages ----------------------------------------------------------------------------------------------------
@@ -416,70 +421,70 @@ def test_periodic_task_can_be_stopped_and_started(own_runtime_dir: Path) -> None
 
 def test_lost_enqueue_is_resent_with_the_same_id(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.5) as client:
-            node.deaf = [ClientRequest]
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.5) as client:
+            node.types_to_drop = [ClientRequest]
             job = await client.enqueue("add")
             first, second = node.calls(Enqueue)
             assert first.jobs == second.jobs
             assert set(await client.all_jobs("add")) == {job.id}
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_enqueue_with_a_lost_reply_creates_one_job(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
-            node.mute = True
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
+            node.is_muted = True
             enqueuing = asyncio.ensure_future(client.enqueue("add"))
             await until(lambda: node.calls(Enqueue))
-            node.mute = False
+            node.is_muted = False
             job = await enqueuing
             assert len(node.calls(Enqueue)) == 2
             assert set(await client.all_jobs("add")) == {job.id}
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_enqueue_timeout_includes_accept_timeout(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_ACCEPT_TIMEOUT", "60")
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
-            node.mute = True
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
+            node.is_muted = True
             enqueuing = asyncio.ensure_future(client.enqueue("add"))
             with pytest.raises(NotReached):
                 await client.stats()
-            node.mute = False
+            node.is_muted = False
             assert (await enqueuing).id
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "LONG_CALL_RESEND_S", 0.1)
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
-            await until(lambda: len(node.heard) >= 3)
-            node.mute = True
-            node.end(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
-            node.mute = False
-            assert await waits == 7
+            waiting = asyncio.ensure_future(job.result())
+            await until(lambda: len(node.received) >= 3)
+            node.is_muted = True
+            node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
+            node.is_muted = False
+            assert await waiting == 7
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_missing_reply_raises_not_reached(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
-            node.mute = True
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
+            node.is_muted = True
             with pytest.raises(NotReached, match="hand"):
                 await client.status()
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -487,70 +492,72 @@ def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch
     monkeypatch.setattr(client_module, "LONG_CALL_RECONNECT_S", 0.5)
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
-            await until(lambda: len(node.heard) >= 3)
+            waiting = asyncio.ensure_future(job.result())
+            await until(lambda: len(node.received) >= 3)
             node.close()
             with pytest.raises(NotReached, match="hand"):
-                await waits
+                await waiting
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.02)
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.set_capacity(1)
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
-            await until(lambda: sum(isinstance(it, Hello) for it in node.heard) > 3 * client_module.GREETINGS_MAX)
-            assert not waits.done()
-            node.end(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
-            assert await waits == 7
+            waiting = asyncio.ensure_future(job.result())
+            await until(
+                lambda: sum(isinstance(item, Hello) for item in node.received) > 3 * client_module.GREETINGS_MAX
+            )
+            assert not waiting.done()
+            node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
+            assert await waiting == 7
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_closing_the_client_fails_result_waits(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node:
+        async with manual_node(own_runtime_dir) as node:
             async with Client(CLUSTER) as client:
                 job = await client.enqueue("add")
-                waits = asyncio.ensure_future(job.result())
-                await until(lambda: len(node.heard) >= 3)
+                waiting = asyncio.ensure_future(job.result())
+                await until(lambda: len(node.received) >= 3)
             with pytest.raises(NotRunning, match="closed"):
-                await waits
+                await waiting
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_restart_at_the_same_endpoint_is_a_new_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
-            await until(lambda: len(node.heard) >= 3)
+            waiting = asyncio.ensure_future(job.result())
+            await until(lambda: len(node.received) >= 3)
             node.close()
-            async with hand_node(own_runtime_dir, bind=node.endpoint) as anew:
+            async with manual_node(own_runtime_dir, bind=node.endpoint) as restarted:
                 with pytest.raises(JobNotFound):
-                    await waits
-                assert isinstance(anew.heard[0], Hello)  # it ignored everything that was meant for the old node
+                    await waiting
+                assert isinstance(restarted.received[0], Hello)  # it ignored everything that was meant for the old node
 
-    go(work())
+    run_with_timeout(work())
 
 
 # --- nodes that leave ---------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def two_nodes(root: Path, **of_client: Any) -> AsyncGenerator[tuple[Client, HandNode, HandNode]]:
+async def two_nodes(root: Path, **client_options: Any) -> AsyncGenerator[tuple[Client, ManualNode, ManualNode]]:
     """Yield a client, the node that it is connected to, and a second node."""
-    async with hand_node(root) as one, hand_node(root) as other, Client(CLUSTER, **of_client) as client:
+    async with manual_node(root) as one, manual_node(root) as other, Client(CLUSTER, **client_options) as client:
         is_first = client.welcome.member.endpoint == one.endpoint
         yield (client, one, other) if is_first else (client, other, one)
 
@@ -558,60 +565,60 @@ async def two_nodes(root: Path, **of_client: Any) -> AsyncGenerator[tuple[Client
 def test_client_switches_nodes_when_its_node_leaves(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
-            node.work(1)
+            node.set_capacity(1)
             await client.enqueue("add")
-            node.carry_out(node.engine.call(99, Leave(60_000), 1_000))  # its running job keeps it draining
+            node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))  # its running job keeps it draining
             jobs = await asyncio.gather(*(client.enqueue("add") for _ in range(5)))
             assert client.welcome.member.endpoint == other.endpoint
             assert {job.id for job in jobs} == set(await client.all_jobs("add"))
             assert sum(len(call.jobs) for call in other.calls(Enqueue)) == 5
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_enqueue_fails_when_the_only_node_is_stopping(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
+            node.set_capacity(1)
             await client.enqueue("add")
-            node.carry_out(node.engine.call(99, Leave(60_000), 1_000))
+            node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
             with pytest.raises(NotRunning, match="stopping"):
                 await client.enqueue("add")
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_result_wait_moves_to_the_new_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
-            node.work(1)
+            node.set_capacity(1)
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
+            waiting = asyncio.ensure_future(job.result())
             await until(lambda: node.calls(AwaitResult))
-            node.carry_out(node.engine.call(99, Leave(60_000), 1_000))
+            node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
             await client.enqueue("add")
             with pytest.raises(JobNotFound):  # the two nodes are not a cluster, so the other does not know the job
-                await waits
+                await waiting
             assert len(other.calls(AwaitResult)) == 1
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=0.4) as (client, node, other):
-            node.mute = True
+            node.is_muted = True
             assert [member.endpoint for member in (await client.status()).members] == [other.endpoint]
             await client.enqueue("add")
             assert len(other.calls(Enqueue)) == 1
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node:
-            node.deaf = [ClientRequest]  # the first request is lost and must be resent
+        async with manual_node(own_runtime_dir) as node:
+            node.types_to_drop = [ClientRequest]  # the first request is lost and must be resent
             async with Client(CLUSTER, timeout=1) as client:
                 enqueuing = asyncio.ensure_future(client.enqueue("add"))
                 soon = await asyncio.to_thread(client.ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
@@ -619,13 +626,13 @@ def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) 
             assert enqueuing.result().id
             assert soon.result() == Accepted([JobId(7)])
 
-    go(work())
+    run_with_timeout(work())
 
 
 @pytest.mark.parametrize("error", [None, LookupError])
 def test_enqueue_soon_just_before_closing_is_accepted(own_runtime_dir: Path, error: type[Exception] | None) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node:
+        async with manual_node(own_runtime_dir) as node:
             with contextlib.suppress(LookupError):
                 async with Client(CLUSTER) as client:
                     soon = client.ask_soon(Enqueue("add", [(JobId(7), NO_PARAMS)]))
@@ -634,13 +641,13 @@ def test_enqueue_soon_just_before_closing_is_accepted(own_runtime_dir: Path, err
             assert soon.result() == Accepted([JobId(7)])
             assert node.engine.shards.jobs_count == 1
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_only_calls_that_are_safe_to_repeat_move_when_the_node_exits(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
-            node.mute = True
+            node.is_muted = True
             unsafe = asyncio.gather(client.enqueue("add"), client.stop_task("tick"), return_exceptions=True)
             safe = asyncio.gather(client.enqueue("add", id="own"), client.stats())
             await until(lambda: len(node.calls(object)) == 4)
@@ -649,19 +656,19 @@ def test_only_calls_that_are_safe_to_repeat_move_when_the_node_exits(own_runtime
             await safe
             assert [call.key for call in other.calls(Enqueue)] == ["own"]
 
-    go(work())
+    run_with_timeout(work())
 
 
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_enqueues_wait_in_order_for_the_next_node(own_runtime_dir: Path, is_draining: bool) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=PATIENCE_S) as client:
-            node.work(1)
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=TIMEOUT_S) as client:
+            node.set_capacity(1)
             await client.enqueue("add")
             if is_draining:
-                node.carry_out(node.engine.call(99, Leave(60_000), 1_000))
+                node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
             else:
-                node.mute = True
+                node.is_muted = True
                 in_flight = asyncio.ensure_future(client.stop_task("tick"))
                 await until(lambda: len(node.calls(object)) == 2)
                 node.close()
@@ -671,26 +678,26 @@ def test_enqueues_wait_in_order_for_the_next_node(own_runtime_dir: Path, is_drai
             for number in range(3):
                 enqueues.append(asyncio.ensure_future(client.enqueue("add", priority=number)))
                 assert not (await asyncio.wait(enqueues, timeout=0.15))[0]
-            async with hand_node(own_runtime_dir) as successor:
+            async with manual_node(own_runtime_dir) as successor:
                 await asyncio.gather(*enqueues)
                 assert [call.priority for call in successor.calls(Enqueue)] == [0, 1, 2]
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             job = await client.enqueue("add")
-            waits = asyncio.ensure_future(job.result())
+            waiting = asyncio.ensure_future(job.result())
             await until(lambda: node.calls(AwaitResult))
-            other.mute = True
+            other.is_muted = True
             node.close()
-            await until(lambda: other.heard)
+            await until(lambda: other.received)
         with pytest.raises(NotRunning):
-            await waits
+            await waiting
 
-    go(work())
+    run_with_timeout(work())
 
 
 # --- many callers -------------------------------------------------------------------------------------------------
@@ -698,11 +705,11 @@ def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> No
 
 def test_concurrent_enqueues_form_one_batch_that_resends_safely(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
-            node.mute = True
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
+            node.is_muted = True
             enqueuing = asyncio.gather(*(client.enqueue("add", {"a": number}) for number in range(50)))
             await until(lambda: len(node.calls(Enqueue)) >= 2)
-            node.mute = False
+            node.is_muted = False
             jobs = await enqueuing
             assert [len(call.jobs) for call in node.calls(Enqueue)][:4] == [1, 49, 1, 49]
             found = await client.all_jobs("add")
@@ -710,67 +717,67 @@ def test_concurrent_enqueues_form_one_batch_that_resends_safely(own_runtime_dir:
             assert not found
             assert not any(job.existed for job in jobs)
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_no_call_overtakes_a_batch(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            said: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
-            enqueues = [client.enqueue("add", {"a": number}, **it) for number, it in enumerate(said)]
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            job_options: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
+            enqueues = [client.enqueue("add", {"a": number}, **item) for number, item in enumerate(job_options)]
             *_, length = await asyncio.gather(*enqueues, client.queue_length("global"))
             sent = [[codec.decode(data)["a"] for _, data in call.jobs] for call in node.calls(Enqueue)]
             assert (sent, length) == ([[0], [1, 2], [3], [4], [5], [6]], 7)
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
-            node.mute = True
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.is_muted = True
             callers = [asyncio.ensure_future(client.enqueue("add")) for _ in range(3)]
             await until(lambda: len(node.calls(Enqueue)) >= 2)
             callers[1].cancel()
             callers[0].cancel()
-            await until(lambda: AbandonRequest(1) in node.heard)
+            await until(lambda: AbandonRequest(1) in node.received)
             assert not callers[2].done()
             callers[2].cancel()
-            await until(lambda: AbandonRequest(2) in node.heard)
+            await until(lambda: AbandonRequest(2) in node.received)
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_closing_waits_for_a_partly_refused_batch(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
+        async with manual_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
             async with Client(CLUSTER) as client:
                 enqueuing = asyncio.gather(*(client.enqueue("add") for _ in range(5)), return_exceptions=True)
                 await asyncio.sleep(0)
-            assert [type(it).__name__ for it in await enqueuing] == ["Job"] * 3 + ["QueueFull"] * 2
+            assert [type(item).__name__ for item in await enqueuing] == ["Job"] * 3 + ["QueueFull"] * 2
             assert node.engine.shards.jobs_count == 3
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_enqueue_soon_calls_share_frames_in_order(own_runtime_dir: Path) -> None:
     async def work() -> None:
         calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
-        async with hand_node(own_runtime_dir) as node:
-            async with Client(CLUSTER, timeout=PATIENCE_S) as client:
+        async with manual_node(own_runtime_dir) as node:
+            async with Client(CLUSTER, timeout=TIMEOUT_S) as client:
                 for call in calls:
                     client.ask_soon(call)
             assert node.calls(Enqueue) == calls
             assert node.frames_count < 10
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_oversized_call_does_not_fail_other_calls(own_runtime_dir: Path) -> None:
     async def work() -> None:
-        async with hand_node(own_runtime_dir), Client(CLUSTER, timeout=0.5) as client:
+        async with manual_node(own_runtime_dir), Client(CLUSTER, timeout=0.5) as client:
             names = ["add", "add", "x" * 3_000_000, "add"]
-            ends = await asyncio.gather(*map(client.enqueue, names), return_exceptions=True)
-            assert [type(it).__name__ for it in ends] == ["Job", "Job", "ParamsInvalid", "Job"]
+            results = await asyncio.gather(*map(client.enqueue, names), return_exceptions=True)
+            assert [type(item).__name__ for item in results] == ["Job", "Job", "ParamsInvalid", "Job"]
 
-    go(work())
+    run_with_timeout(work())

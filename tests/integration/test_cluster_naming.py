@@ -17,7 +17,7 @@ import pytest
 
 from .released import released_zhero
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 ZHERO = (sys.executable, "-m", "zhero")
 TASKS = """
 from pathlib import Path
@@ -30,14 +30,14 @@ async def remind(who: str) -> None:
 """
 
 
-def until(condition: Callable[[], Any], what: str) -> Any:
+def until(condition: Callable[[], Any], description: str) -> Any:
     """Wait until the condition returns a true value and return it, or fail after a timeout."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
-        if found := condition():
-            return found
+        if value := condition():
+            return value
         time.sleep(0.1)
-    raise AssertionError(f"timed out after {PATIENCE_S} s waiting for: {what}")
+    raise AssertionError(f"timed out after {TIMEOUT_S} s waiting for: {description}")
 
 
 class Deployment:
@@ -50,13 +50,13 @@ class Deployment:
 
     def release(self, name: str) -> Path:
         """Create a release, and point the `current` symlink at it."""
-        made = self.folder / "releases" / name
-        (made / "tasks").mkdir(parents=True)
-        (made / "tasks" / "remind.py").write_text(TASKS)
-        (made / "pyproject.toml").write_text('[project]\nname = "shop"\nversion = "1"\n')
+        release_dir = self.folder / "releases" / name
+        (release_dir / "tasks").mkdir(parents=True)
+        (release_dir / "tasks" / "remind.py").write_text(TASKS)
+        (release_dir / "pyproject.toml").write_text('[project]\nname = "shop"\nversion = "1"\n')
         (self.folder / "current").unlink(missing_ok=True)
-        (self.folder / "current").symlink_to(made)
-        return made
+        (self.folder / "current").symlink_to(release_dir)
+        return release_dir
 
     def options(self, variables: dict[str, str]) -> dict[str, Any]:
         """Return the `subprocess` options for the application's processes."""
@@ -75,19 +75,19 @@ class Deployment:
             process.kill()
             process.wait()
 
-    def ask(self, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    def run_command(self, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run a `zhero` command in the current release."""
-        return subprocess.run([*ZHERO, *words], capture_output=True, text=True, **self.options(variables))
+        return subprocess.run([*ZHERO, *arguments], capture_output=True, text=True, **self.options(variables))
 
     def members(self, **variables: str) -> int:
         """Return the number of members that a client sees, or 0 if it reaches no node."""
-        told = self.ask("members", "--json", **variables)
-        return 0 if told.returncode else len(json.loads(told.stdout))
+        process = self.run_command("members", "--json", **variables)
+        return 0 if process.returncode else len(json.loads(process.stdout))
 
     def enqueue(self, seconds: int, **variables: str) -> None:
         """Enqueue a delayed reminder."""
-        words = ("enqueue", "remind", "-p", "who=ann", "--in", str(seconds))
-        until(lambda: self.ask(*words, **variables).returncode == 0, "a node accepts the job")
+        arguments = ("enqueue", "remind", "-p", "who=ann", "--in", str(seconds))
+        until(lambda: self.run_command(*arguments, **variables).returncode == 0, "a node accepts the job")
 
 
 @pytest.fixture
@@ -100,7 +100,7 @@ def test_new_deploy_runs_jobs_left_by_previous_deploy(shop: Deployment) -> None:
     with shop.node() as old:
         shop.enqueue(3)
         old.terminate()
-        assert old.wait(PATIENCE_S) == 0
+        assert old.wait(TIMEOUT_S) == 0
     shop.release("2")
     with shop.node():
         assert until(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the old deploy's job") == "ann"
@@ -126,7 +126,7 @@ def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path
             nodes.enter_context(shop.node())
             until(lambda count=count: shop.members() == count, f"{count} members")
         old.terminate()
-        old.wait(PATIENCE_S)
+        old.wait(TIMEOUT_S)
         nodes.enter_context(shop.node())  # it finds the nodes that joined the old node
         until(lambda: shop.members() == 3, "the last node has joined")
         until(shop.reminded.exists, "the job that the old node had accepted")
@@ -138,7 +138,7 @@ def test_journal_of_released_zhero_is_found_and_adopted(shop: Deployment, tmp_pa
     with shop.node(**before) as old:
         shop.enqueue(3, **before)
         old.terminate()
-        assert old.wait(PATIENCE_S) == 0
+        assert old.wait(TIMEOUT_S) == 0
     assert list(old_release.glob(".zhero/*/0/journal.sqlite"))
     shop.release("2")
     with shop.node():
@@ -186,10 +186,10 @@ def test_node_under_pytest_is_isolated_and_writes_no_journal(shop: Deployment) -
     (release / "test_it.py").write_text(TEST)
     with shop.node():
         until(lambda: shop.members() == 1, "the application has started")
-        before = {str(it) for it in shop.folder.rglob(".zhero/*/*")}
+        before = {str(path) for path in shop.folder.rglob(".zhero/*/*")}
         command = [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider", "test_it.py"]
-        ran = subprocess.run(command, capture_output=True, text=True, **shop.options({}))
-        assert ran.returncode == 0, ran.stdout
-        assert "alone in shop-" in ran.stdout
-        assert {str(it) for it in shop.folder.rglob(".zhero/*/*")} == before
+        process = subprocess.run(command, capture_output=True, text=True, **shop.options({}))
+        assert process.returncode == 0, process.stdout
+        assert "alone in shop-" in process.stdout
+        assert {str(path) for path in shop.folder.rglob(".zhero/*/*")} == before
         assert shop.members() == 1

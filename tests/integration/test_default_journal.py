@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 PROGRAM = """
 import sys, time
 import zhero
@@ -35,16 +35,16 @@ if __name__ == "__main__":
 class Program:
     """An application in its own directory, with its user's environment."""
 
-    def __init__(self, place: Path) -> None:
-        self.place = place
-        self.folder = place / "app"
-        self.home = place / "home"
-        for folder in (self.folder, self.home):
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.folder = root / "app"
+        self.user_dir = root / "home"
+        for folder in (self.folder, self.user_dir):
             folder.mkdir()
         (self.folder / "app.py").write_text(PROGRAM)
-        told = ("ZHERO_DATA_DIR", "XDG_STATE_HOME", "STATE_DIRECTORY")
-        self.environment = {name: value for name, value in os.environ.items() if name not in told}
-        self.environment["HOME"] = str(self.home)
+        overrides = ("ZHERO_DATA_DIR", "XDG_STATE_HOME", "STATE_DIRECTORY")
+        self.environment = {name: value for name, value in os.environ.items() if name not in overrides}
+        self.environment["HOME"] = str(self.user_dir)
         self.running: list[subprocess.Popen[str]] = []
 
     def start(self, workers: int, *people: str, **environment: str) -> subprocess.Popen[str]:
@@ -63,11 +63,11 @@ class Program:
         assert process.stdout.readline() == "ready\n"
         return process
 
-    def killed(self, *people: str, **environment: str) -> str:
+    def run_and_kill(self, *people: str, **environment: str) -> str:
         """Start the program without workers, kill it once it has enqueued its jobs, and return its stderr."""
         process = self.start(0, *people, **environment)
         process.kill()
-        return process.communicate(timeout=PATIENCE_S)[1]
+        return process.communicate(timeout=TIMEOUT_S)[1]
 
     def reminded(self) -> list[str]:
         file = self.folder / "reminded"
@@ -75,23 +75,23 @@ class Program:
 
     def journals(self) -> list[str]:
         """Return the directories that contain journals, without the cluster and slot parts."""
-        return sorted(str(it.parents[2].relative_to(self.place)) for it in self.place.rglob("journal.sqlite"))
+        return sorted(str(path.parents[2].relative_to(self.root)) for path in self.root.rglob("journal.sqlite"))
 
 
 @pytest.fixture
 def program(tmp_path: Path) -> Iterator[Program]:
-    made = Program(tmp_path)
-    yield made
-    for process in made.running:
+    instance = Program(tmp_path)
+    yield instance
+    for process in instance.running:
         if process.poll() is None:
             process.kill()
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=TIMEOUT_S)
 
 
 def remind_all(program: Program, *people: str) -> None:
     """Restart the program, and wait until the jobs for all people have run."""
     program.start(2)
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while len(program.reminded()) < len(people):
         assert time.monotonic() < deadline, program.reminded()
         time.sleep(0.05)
@@ -99,13 +99,13 @@ def remind_all(program: Program, *people: str) -> None:
 
 
 def test_killed_program_finds_its_jobs_after_restart(program: Program) -> None:
-    assert program.killed("ann", "ben") == ""
+    assert program.run_and_kill("ann", "ben") == ""
     assert program.journals() == ["app/.zhero"]
     remind_all(program, "ann", "ben")
 
 
 def test_jobs_survive_a_deploy_to_a_new_directory(program: Program) -> None:
-    releases = program.place / "releases"
+    releases = program.root / "releases"
     releases.mkdir()
     code = program.folder / "app.py"
     for release in ("1", "2"):
@@ -114,25 +114,25 @@ def test_jobs_survive_a_deploy_to_a_new_directory(program: Program) -> None:
         (program.folder / "app.py").write_text(code.read_text())
         (program.folder / "pyproject.toml").write_text('[project]\nname = "shop"\n')
         if release == "1":
-            program.killed("ann")
+            program.run_and_kill("ann")
     assert program.journals() == [".zhero"]
     remind_all(program, "ann")
 
 
 def test_journal_falls_back_to_the_user_state_directory(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
-    assert program.killed("ann") == ""
+    assert program.run_and_kill("ann") == ""
     assert program.journals() == ["home/.local/state/zhero"]
     remind_all(program, "ann")
 
 
 def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
-    program.home.rmdir()
-    (said,) = program.killed("ann").splitlines()
-    assert "running without a journal" in said
-    assert ": can't use" in said
-    assert 'data_dir = "none"' in said
+    program.user_dir.rmdir()
+    (warning,) = program.run_and_kill("ann").splitlines()
+    assert "running without a journal" in warning
+    assert ": can't use" in warning
+    assert 'data_dir = "none"' in warning
     program.start(1, "ben")
     remind_all(program, "ben")
     assert program.journals() == []
@@ -142,6 +142,6 @@ def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> No
     "environment", [{"ZHERO_DATA_DIR": "none"}, {"ZHERO_DURABILITY": "memory"}, {"PYTEST_VERSION": "8"}], ids=str
 )
 def test_no_journal_when_disabled_or_under_pytest(program: Program, environment: dict[str, str]) -> None:
-    assert program.killed("ann", **environment) == ""
+    assert program.run_and_kill("ann", **environment) == ""
     assert program.journals() == []
-    assert not list(program.place.rglob(".zhero"))
+    assert not list(program.root.rglob(".zhero"))

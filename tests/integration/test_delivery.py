@@ -15,7 +15,7 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 40.0
+TIMEOUT_S = 40.0
 CLUSTER = "delivery-test"
 COMMON: dict[str, Any] = {"cluster": CLUSTER, "drain_timeout": 5}
 
@@ -57,18 +57,18 @@ async def double(number: int) -> int:
 
 async def until(condition: Callable[[], Any]) -> None:
     """Wait until `condition` returns true, with a timeout."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.01)
 
 
 @contextlib.asynccontextmanager
-async def other(folder: Path, profile: str = "fast") -> AsyncIterator[subprocess.Popen[bytes]]:
+async def second_node(folder: Path, profile: str = "fast") -> AsyncIterator[subprocess.Popen[bytes]]:
     """Run a node named "two" in its own process, and kill it on exit."""
     file = folder / "tasks_of_two.py"
     file.write_text(TASKS)
-    where = ["--tasks", str(file), "--cluster", CLUSTER, "--profile", profile, "--name", "two"]
-    process = subprocess.Popen([sys.executable, "-m", "zhero", "run", *where], stderr=subprocess.DEVNULL)
+    arguments = ["--tasks", str(file), "--cluster", CLUSTER, "--profile", profile, "--name", "two"]
+    process = subprocess.Popen([sys.executable, "-m", "zhero", "run", *arguments], stderr=subprocess.DEVNULL)
     try:
         yield process
     finally:
@@ -76,14 +76,14 @@ async def other(folder: Path, profile: str = "fast") -> AsyncIterator[subprocess
         process.wait()
 
 
-async def knows_two(node: zhero.Node) -> None:
+async def wait_for_second_node(node: zhero.Node) -> None:
     """Wait until `node` knows node "two", its task and its slots."""
-    await until(lambda: any(it.name == "two" and it.slots and "hold" in it.tasks for it in node.members()))
+    await until(lambda: any(item.name == "two" and item.slots and "hold" in item.tasks for item in node.members()))
 
 
-async def two_listens() -> None:
+async def wait_until_second_node_listens() -> None:
     """Wait until node "two" has started, so that it is the older member."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             try:
                 async with zhero.Client(CLUSTER):
@@ -95,19 +95,19 @@ async def two_listens() -> None:
 def test_unreplicated_job_raises_not_accepted_but_may_still_run(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", accept_timeout=2, **COMMON)
-        async with node, other(tmp_path, "lan") as process:
-            await knows_two(node)
-            assert await (await double.enqueue(1)).result(PATIENCE_S) == 2
+        async with node, second_node(tmp_path, "lan") as process:
+            await wait_for_second_node(node)
+            assert await (await double.enqueue(1)).result(TIMEOUT_S) == 2
             process.send_signal(signal.SIGSTOP)
-            kept, taken_back = await asyncio.gather(double.enqueue(3), double.enqueue(5), return_exceptions=True)
-            assert isinstance(kept, zhero.NotAccepted)
-            assert isinstance(taken_back, zhero.NotAccepted)
-            assert (await node.job(kept.job_id)).attempt == 0
-            assert await node.cancel(taken_back.job_id)
+            uncancelled, cancelled = await asyncio.gather(double.enqueue(3), double.enqueue(5), return_exceptions=True)
+            assert isinstance(uncancelled, zhero.NotAccepted)
+            assert isinstance(cancelled, zhero.NotAccepted)
+            assert (await node.job(uncancelled.job_id)).attempt == 0
+            assert await node.cancel(cancelled.job_id)
             process.send_signal(signal.SIGCONT)
-            assert await node.result(kept.job_id, PATIENCE_S) == 6
+            assert await node.result(uncancelled.job_id, TIMEOUT_S) == 6
             with pytest.raises(zhero.JobCancelled):
-                await node.result(taken_back.job_id, PATIENCE_S)
+                await node.result(cancelled.job_id, TIMEOUT_S)
 
     asyncio.run(main())
 
@@ -118,10 +118,10 @@ def test_accepted_job_runs_after_its_client_exits() -> None:
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-c", PROGRAM, CLUSTER, stdout=asyncio.subprocess.PIPE
             )
-            said, _ = await process.communicate()
+            output, _ = await process.communicate()
             assert process.returncode == 0
-            job = said.decode().strip()
-            assert await node.result(job, PATIENCE_S) == 42
+            job = output.decode().strip()
+            assert await node.result(job, TIMEOUT_S) == 42
 
     asyncio.run(main())
 
@@ -129,10 +129,10 @@ def test_accepted_job_runs_after_its_client_exits() -> None:
 def test_enqueue_with_zero_backups_does_not_wait_for_peers(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", backups=0, **COMMON)
-        async with node, other(tmp_path, "lan") as process:
-            await knows_two(node)
+        async with node, second_node(tmp_path, "lan") as process:
+            await wait_for_second_node(node)
             process.send_signal(signal.SIGSTOP)
-            assert await (await double.enqueue(4)).result(PATIENCE_S) == 8
+            assert await (await double.enqueue(4)).result(TIMEOUT_S) == 8
 
     asyncio.run(main())
 
@@ -140,14 +140,14 @@ def test_enqueue_with_zero_backups_does_not_wait_for_peers(tmp_path: Path) -> No
 def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([hold], name="one", profile="fast", workers=0, **COMMON)
-        async with node, other(tmp_path) as process:
-            await knows_two(node)
-            begun = tmp_path / "begun"
-            job = await hold.enqueue(str(begun))
-            await until(begun.exists)
+        async with node, second_node(tmp_path) as process:
+            await wait_for_second_node(node)
+            marker = tmp_path / "begun"
+            job = await hold.enqueue(str(marker))
+            await until(marker.exists)
             process.kill()
             with pytest.raises(zhero.JobLost, match="at_most_once"):
-                await job.result(PATIENCE_S)
+                await job.result(TIMEOUT_S)
 
     asyncio.run(main())
 
@@ -155,16 +155,18 @@ def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
 def test_new_owner_gets_an_event_when_old_owner_dies(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="fast", **COMMON)
-        async with other(tmp_path) as process:
-            await two_listens()
+        async with second_node(tmp_path) as process:
+            await wait_until_second_node_listens()
             async with node:
                 await until(lambda: node.owner is not None and node.owner.name == "two")
                 assert not node.is_owner
                 events = node.events()
                 process.kill()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     changed = await anext(
-                        it async for it in events if isinstance(it, zhero.MemberEvent) and it.kind == "owner_changed"
+                        item
+                        async for item in events
+                        if isinstance(item, zhero.MemberEvent) and item.kind == "owner_changed"
                     )
                 assert (changed.name, changed.detail.endswith("this node")) == ("one", True)
                 assert node.is_owner

@@ -29,17 +29,17 @@ pytestmark = [
     pytest.mark.timeout(240),
 ]
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 PROJECT = Path(__file__).parents[2]
 LAST_LINE = r"lost=(\d+) equal=(yes|no) nodes=(\d+) killed=(\d+)"
 COUNTS = r"jobs=(\d+) done=(\d+) repeated=(\d+) running=(\d+) untold=(\d+)"
 
 
-def until(condition: Callable[[], object], what: str) -> None:
+def until(condition: Callable[[], object], message: str) -> None:
     """Wait until a condition is true, and fail with `message` on timeout."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, message
         time.sleep(0.01)
 
 
@@ -48,18 +48,18 @@ class Demo:
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
-        self.said: list[str] = []
+        self.output: list[str] = []
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
-        self.said.extend(iter(self.process.stdout.readline, ""))
+        self.output.extend(iter(self.process.stdout.readline, ""))
 
-    def has_said(self, start: str) -> bool:
-        return any(line.startswith(start) for line in self.said)
+    def has_printed(self, start: str) -> bool:
+        return any(line.startswith(start) for line in self.output)
 
-    def below(self) -> set[int]:
+    def descendants(self) -> set[int]:
         """Return the ids of all descendant processes of the demo."""
         found: set[int] = set()
         new = {self.process.pid}
@@ -68,16 +68,16 @@ class Demo:
             found |= new
         return found
 
-    def end(self) -> tuple[int, list[str], str]:
+    def wait_for_exit(self) -> tuple[int, list[str], str]:
         """Wait for the demo to exit, and return its exit code, its output lines and its stderr."""
         assert self.process.stderr is not None
         errors = self.process.stderr.read()
-        code = self.process.wait(PATIENCE_S)
-        self._reader.join(PATIENCE_S)
-        return code, [line.rstrip("\n") for line in self.said], errors
+        code = self.process.wait(TIMEOUT_S)
+        self._reader.join(TIMEOUT_S)
+        return code, [line.rstrip("\n") for line in self.output], errors
 
     def close(self) -> None:
-        self._reader.join(PATIENCE_S)
+        self._reader.join(TIMEOUT_S)
         for stream in (self.process.stdout, self.process.stderr):
             if stream is not None:
                 stream.close()
@@ -136,21 +136,21 @@ needs_proc = pytest.mark.skipif(not Path("/proc").exists(), reason="looks for ch
 def test_demo_loses_no_job_when_two_nodes_are_killed(tmp_path: Path) -> None:
     report = tmp_path / "report.md"
     with demo(tmp_path / "tmp", "--limit", "60", "--report", str(report)) as running:
-        code, lines, errors = running.end()
+        code, lines, errors = running.wait_for_exit()
     assert (code, errors) == (0, ""), lines
     assert lines[-1] == "lost=0 equal=yes nodes=3 killed=2"
-    jobs, done, repeated, ran, untold = map(int, re.fullmatch(COUNTS, lines[-2]).groups())  # type: ignore[union-attr]
+    jobs, done, repeated, ran, unreported = map(int, re.fullmatch(COUNTS, lines[-2]).groups())  # type: ignore[union-attr]
     assert (jobs, done) == (61, 61)
-    assert repeated <= ran + untold
+    assert repeated <= ran + unreported
     assert all(line.isprintable() for line in lines)
     assert "| files | 60 |" in report.read_text()
     assert list((tmp_path / "tmp").iterdir()) == []
-    assert_story(lines)
+    assert_event_order(lines)
 
 
-def assert_story(lines: Sequence[str]) -> None:
+def assert_event_order(lines: Sequence[str]) -> None:
     """Assert the order of events: the enqueuing node is killed, the cluster recovers, and then the owner is killed."""
-    story = (
+    expected = (
         r"· web-1, web-2, web-3 formed a cluster; web-\d owns the delayed queue",
         r"· web-1 enqueued 40 jobs",
         r"! killed web-1 after \d+ files",
@@ -162,8 +162,8 @@ def assert_story(lines: Sequence[str]) -> None:
         r"· starting web-5",
         r"· recovered in .* s: 3 members, fully replicated, owner web-[2345]",
     )
-    told = "\n".join(line for line in lines if line.startswith(("·", "!")))
-    assert re.fullmatch("\n".join(story), told), told
+    events = "\n".join(line for line in lines if line.startswith(("·", "!")))
+    assert re.fullmatch("\n".join(expected), events), events
 
 
 def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
@@ -180,7 +180,7 @@ def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
     finally:
         os.close(theirs)
     try:
-        shown, deadline = b"", time.monotonic() + PATIENCE_S
+        shown, deadline = b"", time.monotonic() + TIMEOUT_S
         while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
             try:
                 data = os.read(ours, 65536)
@@ -189,7 +189,7 @@ def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
             if not data:
                 break
             shown += data
-        assert process.wait(PATIENCE_S) == 0, shown.decode(errors="replace")
+        assert process.wait(TIMEOUT_S) == 0, shown.decode(errors="replace")
     finally:
         process.kill()
         process.wait()
@@ -208,25 +208,26 @@ def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
 
 @needs_proc
 @pytest.mark.parametrize(
-    ("number", "code", "said"),
+    ("number", "code", "output"),
     [(signal.SIGINT, 130, "demo: interrupted\n"), (signal.SIGTERM, 143, "demo: terminated\n")],
     ids=["ctrl-c", "sigterm"],
 )
 def test_signal_stops_all_children_and_removes_temporary_files(
-    tmp_path: Path, number: signal.Signals, code: int, said: str
+    tmp_path: Path, number: signal.Signals, code: int, output: str
 ) -> None:
     with demo(tmp_path / "tmp") as running:
         until(
-            lambda: running.has_said("· web-1 enqueued") or running.process.poll() is not None, "nothing was enqueued"
+            lambda: running.has_printed("· web-1 enqueued") or running.process.poll() is not None,
+            "nothing was enqueued",
         )
-        below = running.below()
-        assert len(below) >= 3
+        descendants = running.descendants()
+        assert len(descendants) >= 3
         running.process.send_signal(number)
-        ended, lines, errors = running.end()
-        assert (ended, errors) == (code, said), lines
+        ended, lines, errors = running.wait_for_exit()
+        assert (ended, errors) == (code, output), lines
         assert not any(re.fullmatch(LAST_LINE, line) for line in lines)
         assert not any("Traceback" in line for line in lines)
-        until(lambda: all(map(is_gone, below)), "a child process is still running")
+        until(lambda: all(map(is_gone, descendants)), "a child process is still running")
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
@@ -234,23 +235,24 @@ def test_signal_stops_all_children_and_removes_temporary_files(
 def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp") as running:
         until(
-            lambda: running.has_said("· web-1 enqueued") or running.process.poll() is not None, "nothing was enqueued"
+            lambda: running.has_printed("· web-1 enqueued") or running.process.poll() is not None,
+            "nothing was enqueued",
         )
-        below = running.below()
-        assert len(below) >= 3
+        descendants = running.descendants()
+        assert len(descendants) >= 3
         running.process.kill()
         running.process.wait()
-        until(lambda: all(map(is_gone, below)), "a child process is still running")
+        until(lambda: all(map(is_gone, descendants)), "a child process is still running")
 
 
 def test_ctrl_c_interrupts_the_plain_loop(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
         until(
-            lambda: running.has_said("analyzing in a plain loop") or running.process.poll() is not None,
+            lambda: running.has_printed("analyzing in a plain loop") or running.process.poll() is not None,
             "the plain loop never started",
         )
         running.process.send_signal(signal.SIGINT)
-        code, _, errors = running.end()
+        code, _, errors = running.wait_for_exit()
     assert (code, errors) == (130, "demo: interrupted\n")
     assert list((tmp_path / "tmp").iterdir()) == []
 
@@ -266,12 +268,12 @@ def test_invalid_arguments_are_rejected_before_any_output(tmp_path: Path, capsys
 def test_demo_fails_if_the_plain_loop_disagrees(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def finds_one_line_more(root: Path, paths: list[str], done: Callable[[], object]) -> object:
+    def count_one_extra_line(root: Path, paths: list[str], done: Callable[[], object]) -> object:
         counts = analyse_all(root, paths, done)
         counts[paths[1]]["lines"] += 1
         return counts
 
-    monkeypatch.setattr(program, "analyse_all", finds_one_line_more)
+    monkeypatch.setattr(program, "analyse_all", count_one_extra_line)
     assert program.main(["--limit", "12"]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert lines[-1] == "lost=0 equal=no nodes=3 killed=2"
@@ -287,36 +289,36 @@ def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     record = RunLogReader(tmp_path / "record")
 
     async def scenario() -> None:
-        said: list[str] = []
+        output: list[str] = []
         cluster = f"test-demo-{os.getpid()}"
         async with (
-            asyncio.timeout(PATIENCE_S),
-            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes,
+            asyncio.timeout(TIMEOUT_S),
+            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, output.append) as nodes,
         ):
             node = await nodes.start("web-1")
             endpoint = await node.endpoint
             jobs = await node.enqueue(root, paths)
             assert sorted(jobs.values()) == paths
             async with zhero.Client(cluster, endpoint, runtime_dir=nodes.runtime_dir) as client:
-                results = {path: await client.result(job, PATIENCE_S) for job, path in jobs.items()}
+                results = {path: await client.result(job, TIMEOUT_S) for job, path in jobs.items()}
             assert results == analyse_all(root, paths, lambda: None)
             kill = await nodes.kill("web-1")
             assert (kill.node, nodes.running) == ("web-1", {})
-        assert (said, nodes.problems) == ([], [])
+        assert (output, nodes.problems) == ([], [])
 
     asyncio.run(scenario())
-    assert sorted((it.kind, it.node, it.detail) for it in record.read() if it.detail in paths) == sorted(
+    assert sorted((entry.kind, entry.node, entry.detail) for entry in record.read() if entry.detail in paths) == sorted(
         (kind, "web-1", path) for kind in ("began", "ended") for path in paths
     )
 
 
 def test_unexpected_node_exit_is_reported_and_fails_pending_calls(tmp_path: Path) -> None:
     async def scenario() -> None:
-        said: list[str] = []
+        output: list[str] = []
         cluster = f"test-demo-{os.getpid()}"
         async with (
-            asyncio.timeout(PATIENCE_S),
-            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes,
+            asyncio.timeout(TIMEOUT_S),
+            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, output.append) as nodes,
         ):
             node = await nodes.start("web-1")
             await node.endpoint
@@ -325,7 +327,7 @@ def test_unexpected_node_exit_is_reported_and_fails_pending_calls(tmp_path: Path
                 await node.enqueue(standard_library(), ["ast.py"])
             assert nodes.running == {}
             assert nodes.problems == ["node web-1 exited unexpectedly with exit code -9"]
-            assert said == ["! node web-1 exited unexpectedly with exit code -9"]
+            assert output == ["! node web-1 exited unexpectedly with exit code -9"]
 
     asyncio.run(scenario())
 
@@ -344,7 +346,7 @@ def test_node_exits_when_its_stdin_closes(tmp_path: Path) -> None:
         assert process.stdout is not None
         assert b'"ready"' in process.stdout.readline()
         process.stdin.close()
-        assert process.wait(PATIENCE_S) == 0
+        assert process.wait(TIMEOUT_S) == 0
     finally:
         process.kill()
         process.wait()

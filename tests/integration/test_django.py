@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.web_server import PATIENCE_S, environment, served, until
+from tests.integration.web_server import TIMEOUT_S, environment, served, until
 
 PACKAGE = "django.tasks" if sys.version_info >= (3, 12) else "django_tasks"
 pytest.importorskip(PACKAGE)
@@ -167,20 +167,20 @@ def project(tmp_path: Path) -> Path:
 
 def run(project: Path, program: str, *, check: bool = True) -> str:
     """Run a program in the project, in an isolated test cluster. Return its stdout, or stderr if `check` is false."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", ALONE + program],
         cwd=project,
         env={**os.environ, "PYTEST_VERSION": pytest.__version__},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
     )
-    assert not check or done.returncode == 0, done.stderr
-    return done.stdout if check else done.stderr
+    assert not check or result.returncode == 0, result.stderr
+    return result.stdout if check else result.stderr
 
 
 def test_result_has_every_field_that_django_specifies(project: Path) -> None:
-    told = run(
+    output = run(
         project,
         """
 first = tasks.add.enqueue(2, b=3)
@@ -194,7 +194,7 @@ print(result.return_value, tasks.later.get_result(result.id).task.queue_name)
 print(ended(tasks.who.enqueue()).return_value[::2])
 """,
     )
-    assert told.splitlines() == [
+    assert output.splitlines() == [
         "READY True 32 default",
         "SUCCESSFUL 5 1 [] True",
         "[2] {'b': 3} True 5",
@@ -204,7 +204,7 @@ print(ended(tasks.who.enqueue()).return_value[::2])
 
 
 def test_failed_task_reports_its_error_and_retries_if_configured(project: Path) -> None:
-    told = run(
+    output = run(
         project,
         """
 result = ended(tasks.fails.enqueue("no stamp"))
@@ -215,7 +215,7 @@ result = ended(tasks.flaky.enqueue())
 print(result.status, result.return_value, result.attempts)
 """,
     )
-    assert told.splitlines() == [
+    assert output.splitlines() == [
         "FAILED ValidationError True ['no stamp']",
         "FAILED builtins.TypeError",
         "SUCCESSFUL 3 3",
@@ -223,7 +223,7 @@ print(result.status, result.return_value, result.attempts)
 
 
 def test_invalid_calls_and_options_raise_before_enqueuing(project: Path) -> None:
-    told = run(
+    output = run(
         project,
         """
 import datetime
@@ -246,14 +246,14 @@ async def view():
 tried(asyncio.run, view())
 """,
     )
-    kinds = [line.split()[0] for line in told.splitlines()]
+    kinds = [line.split()[0] for line in output.splitlines()]
     assert kinds[:3] == ["TypeError", "TaskResultDoesNotExist", "TaskResultDoesNotExist"]
     assert kinds[3] in ("InvalidTask", "InvalidTaskError")
     assert kinds[4:] == ["ImproperlyConfigured", "ImproperlyConfigured", "NotRunning"]
 
 
 def test_task_enqueued_receiver_can_use_the_database(project: Path) -> None:
-    told = run(
+    output = run(
         project,
         """
 from django.db import connection
@@ -266,12 +266,12 @@ task_enqueued.connect(receiver)
 print(tasks.add.enqueue(1).id, 7)
 """,
     )
-    heard, enqueued = told.splitlines()
-    assert heard == enqueued
+    from_signal, enqueued = output.splitlines()
+    assert from_signal == enqueued
 
 
 def test_enqueue_waits_for_commit_and_is_dropped_on_rollback(project: Path) -> None:
-    told = run(
+    output = run(
         project,
         """
 from django.db import transaction
@@ -291,7 +291,7 @@ except LookupError:
         print(type(error).__name__)
 """,
     )
-    assert told.splitlines() == ["READY None {}", "2", "TaskResultDoesNotExist"]
+    assert output.splitlines() == ["READY None {}", "2", "TaskResultDoesNotExist"]
 
 
 # --- under a server -----------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def test_task_survives_the_death_of_the_enqueuing_worker(project: Path) -> None:
         until(lambda: ask("enqueue/0")["members"] == 3)
         job = ask("enqueue/20")
         os.kill(job["pid"], 9)
-        ended = until(lambda: (it := ask(f"result/{job['id']}"))["status"] == "SUCCESSFUL" and it)
+        ended = until(lambda: (status := ask(f"result/{job['id']}"))["status"] == "SUCCESSFUL" and status)
         assert ended["value"] != job["pid"]
 
 
@@ -314,20 +314,20 @@ def test_management_command_acts_as_a_client(project: Path) -> None:
         ask("enqueue/0")
         command = "from shop.tasks import add; it = add.enqueue(4)\nimport time\n"
         command += "while not it.is_finished: time.sleep(0.05); it.refresh()\nprint('got', it.return_value)"
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "manage.py", "shell", "-c", command],
             cwd=project,
             env=environment(project),
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
         )
-        assert "got 5" in done.stdout, done.stderr
+        assert "got 5" in result.stdout, result.stderr
 
 
 def test_staff_can_view_the_dashboard_and_superusers_can_act(project: Path) -> None:
-    nobody, staff, superuser = run(project, DASHBOARD).splitlines()
-    assert nobody.startswith("302 text/html 302")
+    anonymous, staff, superuser = run(project, DASHBOARD).splitlines()
+    assert anonymous.startswith("302 text/html 302")
     assert staff.startswith("200 text/html 403")
     assert '"name":"ann","may_act":false' in staff
     assert superuser.startswith("200 text/html 200")

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.postgres import postgres, postgres_server  # noqa: F401
 from tests.integration.test_django import PACKAGE, project, run  # noqa: F401
-from tests.integration.web_server import PATIENCE_S, environment, until
+from tests.integration.web_server import TIMEOUT_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -195,13 +195,13 @@ def test_forked_child_is_a_client_and_can_be_terminated(project, server):
         file.write(FORKING_TASK)
     with (project / "wsgi.py").open("a") as file:
         file.write("import zhero.django\nzhero.django.wsgi(application)\n")
-    place = {"cwd": project, "env": environment(project)}
+    popen_options = {"cwd": project, "env": environment(project)}
 
     def zhero(*words):
         command = [sys.executable, "-m", "zhero", *words]
-        return subprocess.run(command, **place, capture_output=True, text=True, timeout=PATIENCE_S)
+        return subprocess.run(command, **popen_options, capture_output=True, text=True, timeout=TIMEOUT_S)
 
-    with subprocess.Popen([sys.executable, *server.split()], **place, start_new_session=True) as process:
+    with subprocess.Popen([sys.executable, *server.split()], **popen_options, start_new_session=True) as process:
         try:
             until(lambda: zhero("status").returncode == 0)
             done = zhero("enqueue", "shop.tasks.forks", "--wait")
@@ -261,8 +261,13 @@ pytest_plugins = ["zhero.pytest_plugin"]
 def test_inline_task_runs_in_the_test_transaction(project, database, request):
     settings = 'INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n'
     if database == "postgres":
-        it = request.getfixturevalue("postgres")
-        config = {"ENGINE": "django.db.backends.postgresql", "NAME": it.name, "USER": it.user, "HOST": it.host}
+        server_info = request.getfixturevalue("postgres")
+        config = {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": server_info.name,
+            "USER": server_info.user,
+            "HOST": server_info.host,
+        }
         settings += f'DATABASES["default"] = {config!r}\n'
     with (project / "settings.py").open("a") as file:
         file.write(settings)

@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from tests.integration.test_django import PACKAGE, project  # noqa: F401
-from tests.integration.web_server import PATIENCE_S, environment, until
+from tests.integration.web_server import TIMEOUT_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ SERVERS = [
 ]
 
 
-@pytest.mark.parametrize("command", SERVERS, ids=lambda it: it.replace("127.0.0.1:{port} ", ""))
+@pytest.mark.parametrize("command", SERVERS, ids=lambda command: command.replace("127.0.0.1:{port} ", ""))
 def test_workers_run_tasks_without_a_request(project, command):
     for name, text in FILES.items():
         (project / name).write_text(text)
@@ -62,10 +62,12 @@ def test_workers_run_tasks_without_a_request(project, command):
     path = shutil.which(program, path=os.path.dirname(sys.executable))
     if path is None:
         pytest.skip(f"{program} is not installed")
-    place = {"cwd": project, "env": environment(project)}
+    popen_options = {"cwd": project, "env": environment(project)}
 
     def python(*words):
-        return subprocess.run([sys.executable, *words], **place, capture_output=True, text=True, timeout=PATIENCE_S)
+        return subprocess.run(
+            [sys.executable, *words], **popen_options, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
 
     is_runserver = "runserver" in command
     count_nodes = (
@@ -74,7 +76,7 @@ def test_workers_run_tasks_without_a_request(project, command):
         "    pids = [it.pid for it in client.status_sync().members]\n"
         "print(len(pids), len(set(pids)))"
     )
-    server = subprocess.Popen([path, *arguments], **place, start_new_session=True)
+    server = subprocess.Popen([path, *arguments], **popen_options, start_new_session=True)
     try:
         until(lambda: python("-c", count_nodes).stdout == ("1 1\n" if is_runserver else "2 2\n"))
         if command.endswith(" app"):
@@ -85,7 +87,7 @@ def test_workers_run_tasks_without_a_request(project, command):
         until((project / "started").exists)
         server.send_signal(signal.SIGINT if is_runserver else signal.SIGTERM)
         (project / "stopping").touch()
-        server.wait(PATIENCE_S)
+        server.wait(TIMEOUT_S)
         assert (project / "finished").exists()
     finally:
         with contextlib.suppress(ProcessLookupError):

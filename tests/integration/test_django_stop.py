@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.integration.test_django import ALONE, PACKAGE, project  # noqa: F401
-from tests.integration.web_server import PATIENCE_S, environment, until
+from tests.integration.web_server import TIMEOUT_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -93,14 +93,16 @@ def stop_during(project, name, argument, checks):
     (project / "zhero.toml").write_text('cluster = "shop"\n')
     with (project / "settings.py").open("a") as file:
         file.write(SETTINGS)
-    place = {"cwd": project, "env": environment(project), "text": True}
-    with subprocess.Popen([sys.executable, "-c", FIRST, name, argument], stdout=subprocess.PIPE, **place) as first:
+    popen_options = {"cwd": project, "env": environment(project), "text": True}
+    with subprocess.Popen(
+        [sys.executable, "-c", FIRST, name, argument], stdout=subprocess.PIPE, **popen_options
+    ) as first:
         try:
             until((project / "events").exists)
             command = [sys.executable, "-c", SECOND + checks, name, first.stdout.readline().strip()]
-            second = subprocess.run(command, capture_output=True, timeout=PATIENCE_S, **place)
+            second = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, **popen_options)
             assert second.returncode == 0, second.stderr
-            assert first.wait(PATIENCE_S) == 0
+            assert first.wait(TIMEOUT_S) == 0
         finally:
             first.kill()
     return (project / "events").read_text().split()

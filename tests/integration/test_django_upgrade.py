@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.test_django import ALONE, project  # noqa: F401
-from tests.integration.web_server import PATIENCE_S, environment, until
+from tests.integration.web_server import TIMEOUT_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ def old_environment(project, tmp_path_factory):
 
 def output(project, env, program):
     command = [sys.executable, "-c", NODE + program]
-    done = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, timeout=PATIENCE_S)
+    done = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 

@@ -48,9 +48,9 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def child(name: str, *, clock_off_ms: int = 0, **given: Any) -> Iterator[subprocess.Popen[bytes]]:
+def child(name: str, *, clock_off_ms: int = 0, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
     """Run a node in its own process, with its wall clock shifted by `clock_off_ms`. Kill it on exit."""
-    command = [sys.executable, "-c", CHILD, json.dumps({"name": name, **given}), str(clock_off_ms)]
+    command = [sys.executable, "-c", CHILD, json.dumps({"name": name, **options}), str(clock_off_ms)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE)
     try:
         yield process
@@ -76,31 +76,31 @@ def entry_of(name: str, cluster: str = CLUSTER) -> NodeEntry:
 def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
     """Run `zhero doctor`. Return its exit code and its findings by subject."""
     code = main(["doctor", "--json", *options])
-    told = json.loads(capsys.readouterr().out)
-    return code, {it["what"]: it for it in told["checks"]}
+    findings = json.loads(capsys.readouterr().out)
+    return code, {finding["what"]: finding for finding in findings["checks"]}
 
 
 def until(capsys: Capture, what: str, word: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
     """Repeat `zhero doctor` until the finding about a subject contains the text, or fail after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
-        code, told = doctor(capsys, *options)
-        if what in told and word in told[what]["found"]:
-            return code, told
-        assert time.monotonic() < deadline, told
+        code, findings = doctor(capsys, *options)
+        if what in findings and word in findings[what]["found"]:
+            return code, findings
+        assert time.monotonic() < deadline, findings
         time.sleep(0.05)
 
 
 def test_nodes_are_found_through_entries_and_seeds(capsys: Capture) -> None:
     with child("one"), child("two"):
         seed = entry_of("one").endpoint
-        code, told = until(capsys, "cluster", "2 members", "--join", seed)
+        code, findings = until(capsys, "cluster", "2 members", "--join", seed)
         assert code == 0
-        assert told[f"seed {seed}"]["level"] == "ok"
+        assert findings[f"seed {seed}"]["level"] == "ok"
         for name in ("one", "two"):
-            assert told[f"node {name}"]["level"] == "ok"
-            assert f"zhero {zhero.__version__}" in told[f"node {name}"]["found"]
-            assert "clock" in told[f"node {name}"]["found"]
+            assert findings[f"node {name}"]["level"] == "ok"
+            assert f"zhero {zhero.__version__}" in findings[f"node {name}"]["found"]
+            assert "clock" in findings[f"node {name}"]["found"]
         assert main(["doctor"]) == 0
         assert "node two" in capsys.readouterr().out
 
@@ -113,10 +113,10 @@ def test_member_is_discovered_through_another_node(
         seed = entry_of("one").endpoint
         until(capsys, "cluster", "2 members")
         monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(tmp_path / "elsewhere"))
-        code, told = doctor(capsys, "--join", seed)
+        code, findings = doctor(capsys, "--join", seed)
         assert code == 0
-        assert told["node two"]["level"] == "ok"
-        assert told["cluster"]["found"].startswith("2 members")
+        assert findings["node two"]["level"] == "ok"
+        assert findings["cluster"]["found"].startswith("2 members")
 
 
 def test_suspended_node_is_a_problem_until_it_continues(capsys: Capture) -> None:
@@ -125,14 +125,14 @@ def test_suspended_node_is_a_problem_until_it_continues(capsys: Capture) -> None
         until(capsys, "cluster", "2 members")
         os.kill(stopped.pid, signal.SIGSTOP)
         try:
-            code, told = doctor(capsys)
+            code, findings = doctor(capsys)
         finally:
             os.kill(stopped.pid, signal.SIGCONT)
         assert code == 1
-        assert told["node two"]["level"] == "problem"
-        assert "does not answer" in told["node two"]["found"]
-        code, told = until(capsys, "cluster", "2 members")
-        assert told["node two"]["level"] == "ok"
+        assert findings["node two"]["level"] == "problem"
+        assert "does not answer" in findings["node two"]["found"]
+        code, findings = until(capsys, "cluster", "2 members")
+        assert findings["node two"]["level"] == "ok"
 
 
 def test_entry_of_a_killed_node_is_reported_and_removed(capsys: Capture) -> None:
@@ -140,41 +140,41 @@ def test_entry_of_a_killed_node_is_reported_and_removed(capsys: Capture) -> None
         entry_of("one")
         killed.kill()
         killed.wait()
-        code, told = doctor(capsys)
-        assert (code, told["entry one"]["level"]) == (0, "warning")
+        code, findings = doctor(capsys)
+        assert (code, findings["entry one"]["level"]) == (0, "warning")
         assert main(["doctor", "--fix", "--json"]) == 0
         assert json.loads(capsys.readouterr().out)["fixed"] == ["one"]
-        code, told = doctor(capsys)
+        code, findings = doctor(capsys)
         assert code == 0
-        assert "entry one" not in told
+        assert "entry one" not in findings
 
 
 @pytest.mark.parametrize(("off_ms", "where"), [(30_000, "ahead"), (-30_000, "behind")])
 def test_clock_skew_is_a_warning_with_advice(off_ms: int, where: str, capsys: Capture) -> None:
     with child("one"), child("two", clock_off_ms=off_ms):
         until(capsys, "cluster", "2 members")
-        code, told = until(capsys, "node two", where)
+        code, findings = until(capsys, "node two", where)
         assert code == 0  # Only a warning: jobs still run, but `run_at` may be early or late.
-        assert told["node two"]["level"] == "warning"
-        assert "NTP" in told["node two"]["advice"]
-        assert told["node one"]["level"] == "ok"
+        assert findings["node two"]["level"] == "warning"
+        assert "NTP" in findings["node two"]["advice"]
+        assert findings["node one"]["level"] == "ok"
 
 
 def test_seed_in_another_cluster_is_a_problem(capsys: Capture) -> None:
     with child("outsider", cluster="another"):
         seed = entry_of("outsider", "another").endpoint
-        code, told = doctor(capsys, "--join", seed)
+        code, findings = doctor(capsys, "--join", seed)
         assert code == 1
-        assert "another cluster" in told[f"seed {seed}"]["found"]
-        assert CLUSTER in told[f"seed {seed}"]["advice"]
+        assert "another cluster" in findings[f"seed {seed}"]["found"]
+        assert CLUSTER in findings[f"seed {seed}"]["advice"]
 
 
 def test_bind_address_used_by_a_member_is_ok(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with child("one"):
         monkeypatch.setenv("ZHERO_BIND", entry_of("one").endpoint)
-        code, told = until(capsys, "cluster", "one member")
+        code, findings = until(capsys, "cluster", "one member")
         assert code == 0
-        assert told["bind"]["found"].endswith("node one of this cluster")
+        assert findings["bind"]["found"].endswith("node one of this cluster")
 
 
 def test_handshake_reports_the_node_clock() -> None:
@@ -197,7 +197,7 @@ def test_nodes_with_different_member_lists_are_a_problem(
             monkeypatch.setenv("ZHERO_RUNTIME_DIR", folder)
             seeds.append(entry_of(name).endpoint)
         monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(tmp_path / "third"))
-        code, told = doctor(capsys, "--join", seeds[0], "--join", seeds[1])
+        code, findings = doctor(capsys, "--join", seeds[0], "--join", seeds[1])
         assert code == 1
-        assert told["cluster"]["level"] == "problem"
-        assert "one sees one; two sees two" in told["cluster"]["found"]
+        assert findings["cluster"]["level"] == "problem"
+        assert "one sees one; two sees two" in findings["cluster"]["found"]

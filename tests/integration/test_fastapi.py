@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from websockets.sync.client import connect
 
-from tests.integration.web_server import LISTENS, PATIENCE_S, served, until
+from tests.integration.web_server import LISTENING_LINE, TIMEOUT_S, served, until
 
 APP = """
 import asyncio, os, shutil, sys, time
@@ -99,7 +99,7 @@ async def enqueue(request: Request, node: Node, seconds: float):
 """
 
 
-def is_whole(get: Callable[[str], Any]) -> bool:
+def all_workers_joined(get: Callable[[str], Any]) -> bool:
     """Return whether the server responds and all three workers have joined the cluster."""
     try:
         return bool(get("slow?seconds=0")["members"] == 3)
@@ -112,7 +112,7 @@ def ask(tmp_path: Path) -> Iterator[Callable[..., Any]]:
     """Run the application under uvicorn with three workers, and yield a function that sends requests."""
     (tmp_path / "app.py").write_text(APP)
     with served(tmp_path, "uvicorn", "--port", "0", "--workers", "3", "app:app") as ask:
-        until(lambda: is_whole(ask))
+        until(lambda: all_workers_joined(ask))
         yield ask
 
 
@@ -121,9 +121,9 @@ def test_background_task_survives_a_killed_worker(ask: Callable[..., Any], tmp_p
         return (tmp_path / "notes").read_text().splitlines() if (tmp_path / "notes").exists() else []
 
     ask("greet")
-    begun = int(until(lambda: [it for it in notes() if it.startswith("begun")])[0].split()[1])
+    begun = int(until(lambda: [line for line in notes() if line.startswith("begun")])[0].split()[1])
     os.kill(begun, signal.SIGKILL)
-    ended = until(lambda: [it for it in notes() if it.startswith("ended")])
+    ended = until(lambda: [line for line in notes() if line.startswith("ended")])
     assert ended != [f"ended {begun}"]
     assert "ann 7" in notes()
 
@@ -131,7 +131,7 @@ def test_background_task_survives_a_killed_worker(ask: Callable[..., Any], tmp_p
 def test_only_application_functions_can_run_in_the_background(ask: Callable[..., Any], tmp_path: Path) -> None:
     first, *others = ask("refused")
     assert "cannot be imported by other processes" in first
-    assert ["this application's modules" in it for it in others] == [True] * 3
+    assert ["this application's modules" in line for line in others] == [True] * 3
     (tmp_path / "kept").touch()
     for name in ("os:remove", "app:remove", "shutil:rmtree", "app:shutil.rmtree", "antigravity:fly", "nothing:here"):
         assert "this application's modules" in ask(f"forged?function={name}"), name
@@ -160,8 +160,8 @@ def test_mounted_application_has_the_node(ask: Callable[..., Any], tmp_path: Pat
 
 @pytest.mark.slow
 def test_websocket_route_runs_jobs_while_it_is_open(ask: Callable[..., Any], tmp_path: Path) -> None:
-    port = LISTENS.findall((tmp_path / "log").read_text())[0]
-    with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=PATIENCE_S) as socket:
+    port = LISTENING_LINE.findall((tmp_path / "log").read_text())[0]
+    with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=TIMEOUT_S) as socket:
         socket.send("hello")
-        assert socket.recv(PATIENCE_S).isdigit()  # The result of a job.
+        assert socket.recv(TIMEOUT_S).isdigit()  # The result of a job.
         until(lambda: (tmp_path / "notes").exists() and "hello" in (tmp_path / "notes").read_text())

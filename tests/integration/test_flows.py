@@ -19,7 +19,7 @@ from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 RUNS: list[Any] = []
 FAILING: set[str] = set()
 
@@ -48,7 +48,7 @@ async def clean_up(word: str | None = None) -> None:
 
 
 @zhero.task
-def one_after_another(*words: str) -> str:
+def join_varargs(*words: str) -> str:
     return "-".join(words)
 
 
@@ -80,7 +80,7 @@ async def shout(word: Word) -> Word:
 async def everywhere() -> None: ...
 
 
-TASKS = [split, upper, join, clean_up, one_after_another, alone, read, shout, everywhere]
+TASKS = [split, upper, join, clean_up, join_varargs, alone, read, shout, everywhere]
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def reset_runs() -> None:
 
 
 async def result_of(flow: zhero.Flow) -> Any:
-    return await (await flow.enqueue()).result(PATIENCE_S)
+    return await (await flow.enqueue()).result(TIMEOUT_S)
 
 
 async def test_results_pass_from_step_to_step() -> None:
@@ -112,7 +112,7 @@ async def test_list_of_steps_becomes_a_list_of_results() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("words")
         steps = [flow.add(upper, word) for word in "abc"]
-        flow.add(join, [flow.add(join, steps), flow.add(one_after_another, *steps)])
+        flow.add(join, [flow.add(join, steps), flow.add(join_varargs, *steps)])
         assert await result_of(flow) == "A B C A-B-C"
 
 
@@ -151,7 +151,7 @@ async def test_steps_obey_options_and_limits_of_their_tasks() -> None:
         await node.advance(59)
         assert RUNS[-1] == "a"
         await node.advance(2)
-        assert await job.result(PATIENCE_S) == RUNS[-1] == "A".upper()
+        assert await job.result(TIMEOUT_S) == RUNS[-1] == "A".upper()
 
 
 async def test_step_of_a_paused_task_waits() -> None:
@@ -161,9 +161,9 @@ async def test_step_of_a_paused_task_waits() -> None:
         flow.add(upper, flow.add(join, ["a"]))
         job = await flow.enqueue()
         await node.advance(5)
-        assert [it.name for it in (await node.all_jobs()).values() if it.state == "ready"] == ["upper"]
+        assert [item.name for item in (await node.all_jobs()).values() if item.state == "ready"] == ["upper"]
         await node.resume("upper")
-        assert await job.result(PATIENCE_S) == "A"
+        assert await job.result(TIMEOUT_S) == "A"
 
 
 async def test_job_view_shows_what_a_step_waits_for() -> None:
@@ -171,7 +171,7 @@ async def test_job_view_shows_what_a_step_waits_for() -> None:
         flow = zhero.Flow("shown")
         flow.add(join, [flow.add(upper, "a"), flow.add(split, "b")])
         job = await flow.enqueue()
-        jobs = {it.name: it for it in (await node.all_jobs()).values()}
+        jobs = {item.name: item for item in (await node.all_jobs()).values()}
         assert jobs["join"].waits_for == jobs["runFlow"].waits_for == ("upper", "split")
         assert jobs["join"].run_at is None
         assert jobs["join"].parent == job.id
@@ -180,7 +180,7 @@ async def test_job_view_shows_what_a_step_waits_for() -> None:
         assert await job.cancel()
         assert not await node.all_jobs()
         with pytest.raises(zhero.JobCancelled):
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
 
 
 # --- failures -----------------------------------------------------------------------------------------------------
@@ -197,17 +197,17 @@ async def test_retrying_a_failed_step_resumes_the_flow() -> None:
         flow.add(join, [flow.add(join, done)])
         job = await flow.enqueue()
         with pytest.raises(zhero.JobFailed, match=r"upper .* failed: ValueError: no b"):
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
         assert sorted(map(str, RUNS)) == sorted(["a", "b", "c", "other", "('clean up', None)"])
-        cancelled = [it for it in (await node.all_jobs()).values() if it.name == "join"]
-        assert {it.status for it in cancelled} == {"cancelled"}
+        cancelled = [item for item in (await node.all_jobs()).values() if item.name == "join"]
+        assert {item.status for item in cancelled} == {"cancelled"}
         with pytest.raises(zhero.JobCancelled, match="no b"):
-            await node.result(cancelled[0].id, PATIENCE_S)
+            await node.result(cancelled[0].id, TIMEOUT_S)
         RUNS.clear()
         FAILING.clear()
         (failed,) = (await node.failed_jobs("upper")).values()
         assert await node.retry(failed.id)
-        assert await job.result(PATIENCE_S) == "A B C"
+        assert await job.result(TIMEOUT_S) == "A B C"
         assert RUNS == ["b"]
         assert not await node.failed_jobs()
         assert not await node.all_jobs()
@@ -220,10 +220,10 @@ async def test_retrying_the_flow_retries_all_failed_steps() -> None:
         flow.add(join, [flow.add(upper, "a"), flow.add(upper, "b")])
         job = await flow.enqueue()
         with pytest.raises(zhero.JobFailed):
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
         FAILING.clear()
         assert await node.retry(job.id)
-        assert await job.result(PATIENCE_S) == "A B"
+        assert await job.result(TIMEOUT_S) == "A B"
 
 
 async def test_discarded_flow_leaves_no_jobs() -> None:
@@ -233,7 +233,7 @@ async def test_discarded_flow_leaves_no_jobs() -> None:
         flow.add(join, [flow.add(upper, "a"), flow.add(upper, "b")])
         job = await flow.enqueue()
         with pytest.raises(zhero.JobFailed):
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
         assert await node.discard(job.id)
         assert not await node.failed_jobs()
         assert not await node.all_jobs()
@@ -277,7 +277,7 @@ async def test_cancelled_steps_are_not_reported_lost_at_shutdown(caplog: pytest.
 
 async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
     other = zhero.Flow("other")
-    strange = other.add(upper, "a")
+    foreign_step = other.add(upper, "a")
     flow = zhero.Flow("refused")
     first = flow.add(upper, "a")
     with pytest.raises(zhero.ParamsInvalid, match="unexpected argument 'wrod'"):
@@ -285,7 +285,7 @@ async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
     with pytest.raises(zhero.ParamsInvalid, match="'word' is missing"):
         flow.add(upper)
     with pytest.raises(zhero.ParamsInvalid, match="belongs to another flow"):
-        flow.add(upper, strange)
+        flow.add(upper, foreign_step)
     with pytest.raises(zhero.ParamsInvalid, match="a list with plain values"):
         flow.add(join, [first, "b"])
     with pytest.raises(zhero.ParamsInvalid, match=r"a value returned by flow\.add"):
@@ -319,7 +319,7 @@ async def test_same_id_twice_creates_one_flow() -> None:
         flow.add(upper, "a")
         first, second = await flow.enqueue(), await flow.enqueue()
         assert (first.id, second.id, second.existed) == ("once-17", "once-17", True)
-        assert await second.result(PATIENCE_S) == "A"
+        assert await second.result(TIMEOUT_S) == "A"
         assert RUNS == ["a"]
 
 
@@ -329,7 +329,7 @@ def test_flow_works_without_asyncio() -> None:
     try:
         flow = zhero.Flow("sync")
         flow.add(join, flow.map(upper, flow.add(split, "a b")))
-        assert flow.enqueue_soon().result_sync(PATIENCE_S) == "A B"
+        assert flow.enqueue_soon().result_sync(TIMEOUT_S) == "A B"
     finally:
         node.stop()
 
@@ -393,13 +393,13 @@ def test_flows_finish_after_the_owner_is_killed(tmp_path: Path) -> None:
             flow.add("add_up", numbers=squares)
             jobs.append(flow.on(client).enqueue_soon())
         for job in jobs:
-            job.wait_accepted(PATIENCE_S)
-        assert jobs[2].result_sync(PATIENCE_S) == sum(number * number for number in range(30))
-        owner = next(it for it in client.status_sync().members if it.owner)
+            job.wait_accepted(TIMEOUT_S)
+        assert jobs[2].result_sync(TIMEOUT_S) == sum(number * number for number in range(30))
+        owner = next(item for item in client.status_sync().members if item.owner)
         victim = next(process for process in started if process.pid == owner.pid)
         victim.kill()
         with zhero.Client(cluster=CLUSTER) as other:  # the first client may be connected to the killed node
-            results = [other.result_sync(job.id, 2 * PATIENCE_S) for job in jobs]
+            results = [other.result_sync(job.id, 2 * TIMEOUT_S) for job in jobs]
         assert results == [sum(number * number for number in range(count)) for count in counts]
 
 
@@ -408,4 +408,4 @@ def test_node_validates_step_arguments_from_a_client(tmp_path: Path) -> None:
         flow = zhero.Flow("wrong")
         flow.add("add_up", number=flow.add("numbers", count=3))
         with pytest.raises(zhero.ParamsInvalid, match="unexpected argument 'number'"):
-            flow.on(client).enqueue_soon().wait_accepted(PATIENCE_S)
+            flow.on(client).enqueue_soon().wait_accepted(TIMEOUT_S)

@@ -20,7 +20,7 @@ import pytest
 import zhero
 from zhero.cluster.directory import parse_endpoint
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 FORKED = """
 import os, sys, zhero
@@ -107,7 +107,7 @@ except zhero.ConfigError as error:
 """
 
 
-def told_by(code: str, *args: str) -> list[str]:
+def output_of(code: str, *args: str) -> list[str]:
     done = subprocess.run([sys.executable, "-c", code, *args], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
@@ -115,7 +115,7 @@ def told_by(code: str, *args: str) -> list[str]:
 
 def test_forked_child_must_start_its_own_node() -> None:
     """The inherited node raises in the child, and the parent's node keeps working."""
-    error, forked, parent = told_by(FORKED)
+    error, forked, parent = output_of(FORKED)
     assert "after the fork" in error
     assert (forked, parent) == ("8", "42")
 
@@ -129,13 +129,13 @@ def test_node_or_client_created_before_a_fork_works_in_each_child(kind: str) -> 
     serving = zhero.Node([double], cluster="fork-test")
     serving.start()
     try:
-        told = [json.loads(line) for line in told_by(BUILT_BEFORE, kind)]
+        outputs = [json.loads(line) for line in output_of(BUILT_BEFORE, kind)]
     finally:
         serving.stop()
-    assert [results for _, results, _ in told] == 2 * [[0, 2, 4, 6, 8]]
-    assert len({job for _, _, jobs in told for job in jobs}) == 10
+    assert [results for _, results, _ in outputs] == 2 * [[0, 2, 4, 6, 8]]
+    assert len({job for _, _, jobs in outputs for job in jobs}) == 10
     if kind == "node":
-        assert len({name for name, _, _ in told}) == 2  # Each node is named after its own process.
+        assert len({name for name, _, _ in outputs}) == 2  # Each node is named after its own process.
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows which connections belong to the node")
@@ -146,7 +146,7 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
         assert parent.stdout is not None
         address = parse_endpoint(parent.stdout.readline().strip())
         assert address is not None
-        with socket.create_connection(address, PATIENCE_S) as connection:
+        with socket.create_connection(address, TIMEOUT_S) as connection:
             assert connection.recv(1)  # The connection was accepted.
             time.sleep(0.2)  # Let the node register the connection.
             parent.stdin.write("\n")
@@ -161,7 +161,7 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
                     while connection.recv(100):
                         pass
                 with pytest.raises(ConnectionRefusedError):
-                    socket.create_connection(address, PATIENCE_S).close()
+                    socket.create_connection(address, TIMEOUT_S).close()
                 again = zhero.Node([], cluster="fork-test", data_dir=tmp_path)
                 again.start()
                 again.stop()
@@ -170,7 +170,7 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
 
 
 def test_low_descriptor_limit_fails_startup_with_a_clear_error() -> None:
-    (error,) = told_by(LIMITED)
+    (error,) = output_of(LIMITED)
     assert "ulimit -n" in error
 
 
@@ -204,32 +204,32 @@ asyncio.run(main())
 """
 FREE_COUNT = 140
 """The free file descriptors that the node has at startup, which is just enough."""
-KNOCKING_COUNT = 600
+IDLE_CONNECTION_COUNT = 600
 CALM_S = 4.0
-LOOK_S = 1.0
+SAMPLE_S = 1.0
 
 
-class Crowded:
+class LimitedNode:
     """A node in a process with a low limit on open files."""
 
     def __init__(self, limit: int) -> None:
         command = [sys.executable, "-c", CROWDED, str(limit), "tcp://127.0.0.1:0"]
         self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self.endpoint: str = self._heard()
+        self.endpoint: str = self._read_json()
 
     def ask(self) -> tuple[float, int, list[str], dict[str, int]]:
         """Return the node's CPU time in seconds, open descriptor count, live members and drop counters."""
         assert self._child.stdin is not None
         self._child.stdin.write("?\n")
         self._child.stdin.flush()
-        cpu_s, count, alive, dropped = self._heard()
+        cpu_s, count, alive, dropped = self._read_json()
         return cpu_s, count, alive, dropped
 
     def close(self) -> None:
         self._child.kill()
         self._child.communicate()
 
-    def _heard(self) -> Any:
+    def _read_json(self) -> Any:
         assert self._child.stdout is not None
         line = self._child.stdout.readline()
         assert line, "the node's process has exited"
@@ -237,8 +237,8 @@ class Crowded:
 
 
 @pytest.fixture
-def crowded() -> Iterator[Crowded]:
-    made = Crowded(FREE_COUNT + 10)
+def crowded() -> Iterator[LimitedNode]:
+    made = LimitedNode(FREE_COUNT + 10)
     yield made
     made.close()
 
@@ -248,23 +248,23 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-def knock(place: tuple[str, int], held: list[socket.socket]) -> None:
+def open_idle_connection(address: tuple[str, int], connections: list[socket.socket]) -> None:
     """Open one more connection that never authenticates, and keep it open."""
     made = socket.socket()
     made.setblocking(False)
     with contextlib.suppress(BlockingIOError, OSError):
-        made.connect(place)
-    held.append(made)
+        made.connect(address)
+    connections.append(made)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
-def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: Crowded) -> None:
+def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: LimitedNode) -> None:
     """Existing members keep working while the listener is paused."""
-    place = parse_endpoint(crowded.endpoint)
-    assert place is not None
+    address = parse_endpoint(crowded.endpoint)
+    assert address is not None
 
     async def work() -> None:
-        held: list[socket.socket] = []
+        connections: list[socket.socket] = []
 
         async def ask() -> tuple[float, int, list[str], dict[str, int]]:
             return await asyncio.to_thread(crowded.ask)
@@ -272,40 +272,40 @@ def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: Crowded) -
         async def runs() -> None:
             for number in range(20):
                 job = await double.on(two).enqueue(number=number)
-                assert await job.result(PATIENCE_S) == 2 * number
+                assert await job.result(TIMEOUT_S) == 2 * number
 
         async with zhero.Node([double], name="two", cluster="limit-test", profile="fast", workers=0) as two:
             try:
                 while len(two.members()) < 2:
                     await asyncio.sleep(0.02)
                 began = time.monotonic()
-                for _ in range(KNOCKING_COUNT):
-                    knock(place, held)
+                for _ in range(IDLE_CONNECTION_COUNT):
+                    open_idle_connection(address, connections)
                 while True:  # Keep opening connections until the listener pauses.
-                    knock(place, held)
+                    open_idle_connection(address, connections)
                     _, count, _, dropped = await ask()
                     assert count <= FREE_COUNT + 10
                     if "listener paused" in dropped:
                         break
                     await runs()
                 while time.monotonic() - began < CALM_S:
-                    knock(place, held)
+                    open_idle_connection(address, connections)
                     await runs()
                 # A thread that retried `accept` in a loop would use a whole core while connections keep coming.
                 share = 1.0
                 while share > 0.5:
                     began_s, _, alive, _ = await ask()
                     began = time.monotonic()
-                    while time.monotonic() - began < LOOK_S:
-                        knock(place, held)
+                    while time.monotonic() - began < SAMPLE_S:
+                        open_idle_connection(address, connections)
                         await asyncio.sleep(0.02)
-                    share = ((await ask())[0] - began_s) / LOOK_S
+                    share = ((await ask())[0] - began_s) / SAMPLE_S
                 assert alive == ["crowded", "two"]
             finally:
-                for it in held:
-                    it.close()
+                for connection in connections:
+                    connection.close()
             # The node accepts connections again, from a client and from a third member.
-            async with zhero.Client("limit-test", crowded.endpoint, timeout=PATIENCE_S) as client:
+            async with zhero.Client("limit-test", crowded.endpoint, timeout=TIMEOUT_S) as client:
                 assert await client.queue_length("global") == 0
             async with zhero.Node([], name="three", cluster="limit-test", profile="fast", workers=0) as three:
                 while "three" not in (await ask())[2]:
@@ -313,7 +313,7 @@ def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: Crowded) -
                 assert len(three.members()) == 3
             await runs()
 
-    asyncio.run(asyncio.wait_for(work(), 3 * PATIENCE_S))
+    asyncio.run(asyncio.wait_for(work(), 3 * TIMEOUT_S))
 
 
 # --- child processes ----------------------------------------------------------------------------------------------
@@ -353,7 +353,7 @@ def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
             children = [int(file.read_text()) for file in files]
             assert all(map(is_alive, children))
             parent.send_signal(getattr(signal, how))
-            parent.wait(PATIENCE_S)
+            parent.wait(TIMEOUT_S)
             until(lambda: not any(map(is_alive, children)))
         finally:
             parent.kill()
@@ -366,8 +366,8 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-def until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
+def until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)

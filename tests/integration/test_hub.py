@@ -11,7 +11,7 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 @zhero.task
@@ -25,14 +25,14 @@ async def fail(why: str) -> None:
 
 
 @zhero.task
-def add_by_another(api: zhero.Node, a: int, b: int) -> int:
+def add_via_subjob(api: zhero.Node, a: int, b: int) -> int:
     job = api.enqueue_sync("add", {"a": a, "b": b})
-    return int(api.result_sync(job.id, PATIENCE_S))
+    return int(api.result_sync(job.id, TIMEOUT_S))
 
 
 @pytest.fixture
 def node() -> Iterator[zhero.Node]:
-    node = zhero.Node(tasks=[add, fail, add_by_another], cluster="hub", name="web-1", workers=1)
+    node = zhero.Node(tasks=[add, fail, add_via_subjob], cluster="hub", name="web-1", workers=1)
     node.start()
     yield node
     node.stop()
@@ -49,7 +49,7 @@ def hub(request: pytest.FixtureRequest, node: zhero.Node) -> Iterator[zhero.Node
 
 def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> None:
     job = hub.enqueue_sync("add", {"a": 1, "b": 2})
-    assert hub.result_sync(job.id, timeout=PATIENCE_S) == 3
+    assert hub.result_sync(job.id, timeout=TIMEOUT_S) == 3
     later = hub.enqueue_sync("add", {"a": 1, "b": 2}, run_in=600)
     assert hub.queue_length_sync("delayed") == 1
     assert hub.job_sync(later.id).state == "delayed"
@@ -57,11 +57,11 @@ def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> No
     assert hub.cancel_sync(later.id)
     (bad,) = hub.enqueue_many_sync("fail", [{"why": "broken"}])
     with pytest.raises(zhero.JobFailed, match="broken"):
-        hub.result_sync(bad.id, PATIENCE_S)
+        hub.result_sync(bad.id, TIMEOUT_S)
     assert [*hub.failed_jobs_sync("fail")] == [bad.id]
     assert hub.retry_sync(bad.id)
     with pytest.raises(zhero.JobFailed, match="broken"):
-        hub.result_sync(bad.id, PATIENCE_S)
+        hub.result_sync(bad.id, TIMEOUT_S)
     assert hub.discard_sync(bad.id)
     assert hub.stats_sync().totals["succeeded"] == 1
     assert [member.name for member in hub.status_sync().members] == ["web-1"]
@@ -69,7 +69,7 @@ def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> No
 
 def test_thread_job_frees_its_slot_while_it_waits(node: zhero.Node) -> None:
     job = node.enqueue_sync("add_by_another", {"a": 2, "b": 3})
-    assert node.result_sync(job.id, PATIENCE_S) == 5
+    assert node.result_sync(job.id, TIMEOUT_S) == 5
 
 
 def test_blocking_call_on_an_event_loop_is_rejected_with_advice(hub: zhero.Node | zhero.Client) -> None:
@@ -85,7 +85,7 @@ def test_blocking_call_on_an_event_loop_is_rejected_with_advice(hub: zhero.Node 
 def test_client_can_be_used_from_any_event_loop(node: zhero.Node) -> None:
     with zhero.Client("hub") as client:
         job = asyncio.run(client.enqueue("add", {"a": 3, "b": 4}))
-        assert asyncio.run(client.result(job.id, PATIENCE_S)) == 7
+        assert asyncio.run(client.result(job.id, TIMEOUT_S)) == 7
 
 
 def test_sync_client_without_a_node_raises_not_reached() -> None:
@@ -119,9 +119,9 @@ def test_caller_chosen_id_identifies_the_job_everywhere(
 ) -> None:
     job = id_hub.enqueue_sync(task, id=job_id)
     assert (job.id, job.existed) == (job_id, False)
-    assert job.result_sync(PATIENCE_S) == id_hub.result_sync(job_id, PATIENCE_S) == job_id
+    assert job.result_sync(TIMEOUT_S) == id_hub.result_sync(job_id, TIMEOUT_S) == job_id
     again = id_hub.enqueue_sync(task, id=job_id)
-    assert (again.id, again.existed, again.result_sync(PATIENCE_S)) == (job_id, True, job_id)
+    assert (again.id, again.existed, again.result_sync(TIMEOUT_S)) == (job_id, True, job_id)
     with pytest.raises(zhero.JobNotFound):
         id_hub.job_sync(job_id)  # the job has finished
 
@@ -135,11 +135,11 @@ def test_job_operations_accept_a_caller_chosen_id(
     assert id_hub.cancel_sync("later")
     bad = id_hub.enqueue_sync("fail", {"why": "broken"}, id="bad")
     with pytest.raises(zhero.JobFailed):
-        bad.result_sync(PATIENCE_S)
+        bad.result_sync(TIMEOUT_S)
     assert [*id_hub.failed_jobs_sync()] == ["bad"]
     assert id_hub.retry_sync("bad")
     with pytest.raises(zhero.JobFailed):
-        id_hub.result_sync("bad", PATIENCE_S)
+        id_hub.result_sync("bad", TIMEOUT_S)
     assert id_hub.discard_sync("bad")
     with pytest.raises(zhero.JobNotFound, match="job 'bad' is not known"):
         id_hub.retry_sync("bad")
@@ -162,7 +162,7 @@ def test_id_shared_by_two_tasks_requires_the_generated_id(id_hub: zhero.Node | z
 def test_enqueue_soon_sets_existed_on_acceptance(node: zhero.Node) -> None:
     for existed in (False, True):
         job = add.options(id="sum").on(node).enqueue_soon(1, 2)
-        job.wait_accepted(PATIENCE_S)
+        job.wait_accepted(TIMEOUT_S)
         assert (job.id, job.existed) == ("sum", existed)
 
 
@@ -187,11 +187,11 @@ def test_invalid_page_arguments_are_rejected(wrong: dict[str, Any], node: zhero.
 
 
 def wait_in_a_thread(gate: threading.Event) -> None:
-    gate.wait(PATIENCE_S)
+    gate.wait(TIMEOUT_S)
 
 
 async def wait_on_the_loop(gate: asyncio.Event) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await gate.wait()
 
 
@@ -211,12 +211,12 @@ def test_any_member_returns_the_stack_of_a_running_job() -> None:
             zhero.Node(tasks=[blocks, awaits], cluster="stuck") as other,
             zhero.Node(cluster="stuck", workers=0) as node,
         ):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while len(node.members()) < 2:
                     await asyncio.sleep(0.01)
             for task, waits in ((blocks, "wait_in_a_thread"), (awaits, "wait_on_the_loop")):
                 job = await task.on(other).enqueue("s3cret")
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while waits not in (stack := await node.stack(job.id)):
                         await asyncio.sleep(0.01)
                 first, *_ = stack.splitlines()
@@ -224,7 +224,7 @@ def test_any_member_returns_the_stack_of_a_running_job() -> None:
                 assert "s3cret" not in stack
             for gate in gates:
                 gate.set()
-            assert await job.result(PATIENCE_S) is None
+            assert await job.result(TIMEOUT_S) is None
             with pytest.raises(zhero.JobNotFound):
                 await node.stack(job.id)
 

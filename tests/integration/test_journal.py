@@ -20,7 +20,7 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 CLUSTER = "journal-test"
 ROUNDS = int(os.environ.get("ZHERO_CRASHES", "2"))
 """Number of times that all nodes are killed. A long run uses 50."""
@@ -40,7 +40,7 @@ async def note(n: int, wait: float = 0) -> int:
 """
 
 
-class Place:
+class Workspace:
     """A directory with tasks, journals, logs and a record of the jobs that have run."""
 
     def __init__(self, folder: Path) -> None:
@@ -97,15 +97,15 @@ class Place:
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Workspace]:
     monkeypatch.delenv("ZHERO_DATA_DIR")
-    made = Place(tmp_path)
+    made = Workspace(tmp_path)
     yield made
     made.kill()
 
 
 async def until(condition: Callable[[], Any], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, what
         await asyncio.sleep(0.05)
@@ -114,7 +114,7 @@ async def until(condition: Callable[[], Any], what: str) -> None:
 @contextlib.asynccontextmanager
 async def client(join: str | None = None) -> AsyncIterator[zhero.Client]:
     """Connect a client as soon as a node answers: any node, or the one at `join`."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
             found = zhero.Client(CLUSTER, join=join)
@@ -130,13 +130,16 @@ async def client(join: str | None = None) -> AsyncIterator[zhero.Client]:
             await found.__aexit__(None, None, None)
 
 
-async def formed(count: int) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+async def wait_for_cluster(count: int) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(zhero.ZheroError):
-            async with client() as one:
-                status = await one.status()
-                if sum(it.standing == "alive" and it.answered for it in status.members) == count and status.owner:
+            async with client() as cluster_client:
+                status = await cluster_client.status()
+                if (
+                    sum(member.standing == "alive" and member.answered for member in status.members) == count
+                    and status.owner
+                ):
                     return
         await asyncio.sleep(0.1)
     raise AssertionError(f"no cluster of {count}")
@@ -146,46 +149,46 @@ async def feed(accepted: dict[str, int], rng: random.Random) -> None:
     """Enqueue jobs until cancelled, and record the accepted ones in `accepted`."""
     numbers = iter(range(1 << 30))
     with contextlib.suppress(zhero.ZheroError):
-        async with client() as one:
+        async with client() as cluster_client:
             while True:
                 batch = [{"n": next(numbers), "wait": rng.choice([0, 0, 0.02, 0.3])} for _ in range(20)]
-                for job, params in zip(await one.enqueue_many("note", batch), batch, strict=True):
+                for job, params in zip(await cluster_client.enqueue_many("note", batch), batch, strict=True):
                     accepted[job.id] = int(params["n"])
                 number = next(numbers)
-                job = await one.enqueue("note", {"n": number}, run_in=rng.uniform(0.5, 3))
+                job = await cluster_client.enqueue("note", {"n": number}, run_in=rng.uniform(0.5, 3))
                 accepted[job.id] = number
                 await asyncio.sleep(0.05)
 
 
-async def quiet() -> None:
+async def wait_until_drained() -> None:
     """Wait until all queues are empty."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         with contextlib.suppress(zhero.ZheroError):
-            async with client() as one:
-                while sum((await one.status()).queues.values()):
-                    assert time.monotonic() < deadline, (await one.status()).queues
+            async with client() as cluster_client:
+                while sum((await cluster_client.status()).queues.values()):
+                    assert time.monotonic() < deadline, (await cluster_client.status()).queues
                     await asyncio.sleep(0.1)
                 return
         assert time.monotonic() < deadline
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_killing_all_nodes_under_load_loses_no_job(place: Place, seed: int) -> None:
+def test_killing_all_nodes_under_load_loses_no_job(place: Workspace, seed: int) -> None:
     rng = random.Random(seed)
 
     async def scenario() -> None:
         for number in range(3):
             place.start(number)
-        await formed(3)
+        await wait_for_cluster(3)
         accepted: dict[str, int] = {}
         feeding = asyncio.ensure_future(feed(accepted, rng))
         await until(lambda: len(accepted) > 60, "too few jobs were accepted")
         recorded: set[int] = set()
-        async with client() as one:  # a result that a client has received must be in the journal
+        async with client() as cluster_client:  # a result that a client has received must be in the journal
             for id_, number in list(accepted.items())[:20]:
                 with contextlib.suppress(zhero.ZheroError):
-                    await one.result(id_, timeout=0.5)
+                    await cluster_client.result(id_, timeout=0.5)
                     recorded.add(number)
         await asyncio.sleep(rng.uniform(0.0, 1.0))
         place.kill()
@@ -195,8 +198,8 @@ def test_killing_all_nodes_under_load_loses_no_job(place: Place, seed: int) -> N
         rng.shuffle(order)
         for number in order:
             place.start(number)
-        await formed(3)
-        await quiet()
+        await wait_for_cluster(3)
+        await wait_until_drained()
         begun, ended = place.counts()
         assert set(accepted.values()) <= ended.keys()
         assert [number for number in recorded if begun[number] != before[number]] == []
@@ -204,40 +207,40 @@ def test_killing_all_nodes_under_load_loses_no_job(place: Place, seed: int) -> N
     asyncio.run(scenario())
 
 
-def test_backups_take_over_from_node_that_never_restarts(place: Place) -> None:
+def test_backups_take_over_from_node_that_never_restarts(place: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):
             place.start(number)
-        await formed(3)
-        async with client(place.address(0)) as one:  # so that node 0 is the primary of these jobs
-            assert one.welcome.member.name == "node-0"
-            jobs = await one.enqueue_many("note", [{"n": n, "wait": 0.2} for n in range(100)])
-            later = await one.enqueue("note", {"n": 1000}, run_in=3)
+        await wait_for_cluster(3)
+        async with client(place.address(0)) as cluster_client:  # so that node 0 is the primary of these jobs
+            assert cluster_client.welcome.member.name == "node-0"
+            jobs = await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.2} for n in range(100)])
+            later = await cluster_client.enqueue("note", {"n": 1000}, run_in=3)
         assert len(jobs) == 100
         place.kill()
         for number in (1, 2):
             place.start(number)
-        await formed(2)
-        async with client() as one:
-            assert await one.result(later.id, timeout=PATIENCE_S) == 1000
-        await quiet()
+        await wait_for_cluster(2)
+        async with client() as cluster_client:
+            assert await cluster_client.result(later.id, timeout=TIMEOUT_S) == 1000
+        await wait_until_drained()
         _, ended = place.counts()
         assert set(range(100)) <= ended.keys()
 
     asyncio.run(scenario())
 
 
-def test_queued_jobs_survive_a_full_graceful_restart(place: Place) -> None:
+def test_queued_jobs_survive_a_full_graceful_restart(place: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):
             place.start(number, data="")  # use the project's default slots
-        await formed(3)
-        async with client() as one:
-            await one.enqueue_many("note", [{"n": n, "wait": 0.3} for n in range(60)])
-            await one.enqueue("note", {"n": 100}, run_in=2)
+        await wait_for_cluster(3)
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.3} for n in range(60)])
+            await cluster_client.enqueue("note", {"n": 100}, run_in=2)
         for process in place.processes:
             process.send_signal(signal.SIGTERM)
-        assert [process.wait(PATIENCE_S) for process in place.processes] == [0, 0, 0], [
+        assert [process.wait(TIMEOUT_S) for process in place.processes] == [0, 0, 0], [
             place.log(number) for number in range(3)
         ]
         before, ended_before = place.counts()
@@ -246,8 +249,8 @@ def test_queued_jobs_survive_a_full_graceful_restart(place: Place) -> None:
         assert len(list((place.folder / ".zhero" / CLUSTER).iterdir())) == 3
         for number in range(3):
             place.start(number, data="")
-        await formed(3)
-        await quiet()
+        await wait_for_cluster(3)
+        await wait_until_drained()
         begun, _ = place.counts()
         assert begun == Counter({**dict.fromkeys(range(60), 1), 100: 1})
 
@@ -256,7 +259,7 @@ def test_queued_jobs_survive_a_full_graceful_restart(place: Place) -> None:
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["normal", "killed during recovery"])
 def test_one_node_recovers_several_orphaned_journals(
-    place: Place, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+    place: Workspace, monkeypatch: pytest.MonkeyPatch, is_killed: bool
 ) -> None:
     """Three nodes with unreplicated jobs are killed, and a single node replaces them."""
     monkeypatch.setenv("ZHERO_BACKUPS", "0")
@@ -267,13 +270,13 @@ def test_one_node_recovers_several_orphaned_journals(
     async def scenario() -> None:
         for number in range(3):
             place.start(number, "--workers", "1", data="")
-        await formed(3)
-        async with client() as one:
-            await one.enqueue_many("note", [{"n": n, "wait": 1000} for n in range(3)])
+        await wait_for_cluster(3)
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note", [{"n": n, "wait": 1000} for n in range(3)])
         await until(lambda: len(place.counts()[0]) == 3, "not every node has started a blocking job")
         for number in range(3):
-            async with client(place.address(number)) as one:
-                await one.enqueue_many("note", [{"n": 100 * number + n} for n in range(10, 30)])
+            async with client(place.address(number)) as cluster_client:
+                await cluster_client.enqueue_many("note", [{"n": 100 * number + n} for n in range(10, 30)])
         for process in place.processes:
             process.kill()
             process.wait()
@@ -292,14 +295,14 @@ def test_one_node_recovers_several_orphaned_journals(
     asyncio.run(scenario())
 
 
-def test_last_node_without_journal_reports_lost_jobs(place: Place) -> None:
+def test_last_node_without_journal_reports_lost_jobs(place: Workspace) -> None:
     async def scenario() -> None:
         process = place.start(0, "--no-data", "--drain-timeout", "0.5", data="")
-        await formed(1)
-        async with client() as one:
-            await one.enqueue_many("note", [{"n": n, "wait": 5} for n in range(9)])
+        await wait_for_cluster(1)
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note", [{"n": n, "wait": 5} for n in range(9)])
         process.send_signal(signal.SIGTERM)
-        assert await asyncio.to_thread(process.wait, PATIENCE_S) == 1
+        assert await asyncio.to_thread(process.wait, TIMEOUT_S) == 1
         assert "accepted jobs that were lost at shutdown: 9" in place.log(0)
         assert not (place.folder / ".zhero").exists()
 
@@ -307,23 +310,23 @@ def test_last_node_without_journal_reports_lost_jobs(place: Place) -> None:
 
 
 def test_full_shutdown_without_journal_runs_or_counts_every_job(
-    place: Place,
+    place: Workspace,
 ) -> None:
     async def scenario() -> None:
         for number in range(3):
             place.start(number, "--no-data", "--drain-timeout", "3", data="")
-        await formed(3)
-        async with client() as one:
-            await one.enqueue_many("note", [{"n": n, "wait": 0.25} for n in range(300)])
+        await wait_for_cluster(3)
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.25} for n in range(300)])
         for process in place.processes:
             process.send_signal(signal.SIGTERM)
-        codes = [await asyncio.to_thread(process.wait, PATIENCE_S) for process in place.processes]
+        codes = [await asyncio.to_thread(process.wait, TIMEOUT_S) for process in place.processes]
         logs = [place.log(number) for number in range(3)]
         assert sorted(codes) == [0, 0, 1], logs
-        told = re.findall(r"accepted jobs that were lost at shutdown: (\d+)", "".join(logs))
+        lost_counts = re.findall(r"accepted jobs that were lost at shutdown: (\d+)", "".join(logs))
         begun, ended = place.counts()
         assert max(begun.values()) == 1
-        assert [len(ended) + int(lost) for lost in told] == [300], (len(begun), told)
+        assert [len(ended) + int(lost) for lost in lost_counts] == [300], (len(begun), lost_counts)
         last = codes.index(1)
         # the last node kept working
         assert len((place.ran / str(place.processes[last].pid)).read_text().splitlines()) > 2 * 8 * 2
@@ -331,25 +334,25 @@ def test_full_shutdown_without_journal_runs_or_counts_every_job(
     asyncio.run(scenario())
 
 
-def test_data_directory_in_use_is_refused(place: Place) -> None:
+def test_data_directory_in_use_is_refused(place: Workspace) -> None:
     async def scenario() -> None:
         place.start(0)
-        await formed(1)
+        await wait_for_cluster(1)
         second = place.start(1, data="data-0")
-        assert await asyncio.to_thread(second.wait, PATIENCE_S) == 1
+        assert await asyncio.to_thread(second.wait, TIMEOUT_S) == 1
         assert "data-0 is in use by process" in place.log(1)
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("how", ["cut", "flipped"])
-def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Place, how: str) -> None:
+def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Workspace, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):
             place.start(number)
-        await formed(2)
-        async with client() as one:
-            await one.enqueue_many("note", [{"n": n, "wait": 0.5} for n in range(40)])
+        await wait_for_cluster(2)
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.5} for n in range(40)])
         place.kill()
         for name in ("journal.sqlite", "journal.sqlite-wal"):
             file = place.folder / "data-0" / name
@@ -363,7 +366,7 @@ def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Place, how: 
                 file.write_bytes(data)
         for number in range(2):
             place.start(number)
-        await formed(2)
+        await wait_for_cluster(2)
         # The backup waits for `solo_after` before it takes over. Until then, no node counts these jobs as queued.
         await until(lambda: set(range(40)) <= place.counts()[1].keys(), "not all of them have run")
         assert "is damaged" in place.log(2)

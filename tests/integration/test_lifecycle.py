@@ -24,7 +24,7 @@ from zhero.cluster.directory import Directory
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.network.heart import HeartbeatThread
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
 @zhero.task
@@ -33,29 +33,29 @@ async def add(a: int, b: int = 1) -> int:
 
 
 def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.005)
 
 
-class Counted:
+class CountingTask:
     """A task that counts its completed runs."""
 
     def __init__(self, seconds: float = 0.05) -> None:
-        self.ended = 0
+        self.completed = 0
 
         @zhero.task
         async def work() -> None:
             await asyncio.sleep(seconds)
-            self.ended += 1
+            self.completed += 1
 
         self.task = work
 
 
 @contextlib.contextmanager
-def started(*tasks: Any, **given: Any) -> Iterator[zhero.Node]:
-    node = zhero.Node(tasks, **given)
+def started(*tasks: Any, **settings: Any) -> Iterator[zhero.Node]:
+    node = zhero.Node(tasks, **settings)
     node.start()
     try:
         yield node
@@ -72,12 +72,12 @@ def descriptors() -> int:
 
 @pytest.mark.parametrize("limit", [float("inf"), timedelta(seconds=30), 30, 1e300])
 def test_stop_accepts_any_duration_as_timeout(limit: Any) -> None:
-    counted = Counted()
-    with started(counted.task, workers=1) as node:
+    counter = CountingTask()
+    with started(counter.task, workers=1) as node:
         for _ in range(5):
-            counted.task.enqueue_soon().wait_accepted(PATIENCE_S)
+            counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
         assert node.stop(limit) == 0
-    assert counted.ended == 5
+    assert counter.completed == 5
 
 
 @pytest.mark.parametrize("limit", ["30", float("nan"), [], True])
@@ -88,42 +88,42 @@ def test_invalid_stop_timeout_leaves_the_node_running(limit: Any) -> None:
                 await node.aclose(limit)
             with pytest.raises(zhero.ConfigError, match="number of seconds"):
                 node.stop(limit)
-            assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
+            assert await (await add.enqueue(1)).result(TIMEOUT_S) == 2
 
     asyncio.run(main())
 
 
 def test_threaded_node_can_be_closed_from_another_loop() -> None:
-    counted = Counted()
-    with started(counted.task, workers=2) as node:
+    counter = CountingTask()
+    with started(counter.task, workers=2) as node:
         for _ in range(20):
-            counted.task.enqueue_soon().wait_accepted(PATIENCE_S)
+            counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
         assert asyncio.run(node.aclose()) == 0
-    assert counted.ended == 20
+    assert counter.completed == 20
 
 
 def test_cancelling_the_wait_for_a_stop_loses_no_job() -> None:
-    counted = Counted(0.1)
+    counter = CountingTask(0.1)
 
     async def main() -> None:
-        async with zhero.Node([counted.task], workers=1) as node:
+        async with zhero.Node([counter.task], workers=1) as node:
             for _ in range(5):
-                await counted.task.enqueue()
+                await counter.task.enqueue()
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(node.aclose(), 0.05)
-            assert counted.ended < 5
+            assert counter.completed < 5
 
     asyncio.run(main())
-    assert counted.ended == 5
+    assert counter.completed == 5
 
 
 def test_stop_cancelled_with_its_loop_logs_lost_jobs(caplog: pytest.LogCaptureFixture) -> None:
-    counted = Counted(600)
+    counter = CountingTask(600)
 
     async def main() -> None:
-        node = await zhero.Node([counted.task], workers=1).__aenter__()
+        node = await zhero.Node([counter.task], workers=1).__aenter__()
         for _ in range(5):
-            await counted.task.enqueue()
+            await counter.task.enqueue()
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(node.aclose(), 0.05)
 
@@ -134,13 +134,13 @@ def test_stop_cancelled_with_its_loop_logs_lost_jobs(caplog: pytest.LogCaptureFi
 def test_unclosed_node_stops_with_its_loop_and_logs_lost_jobs(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    counted = Counted(600)
+    counter = CountingTask(600)
     before = descriptors()
 
     async def main() -> zhero.Node:
-        node = await zhero.Node([counted.task], workers=1).__aenter__()
+        node = await zhero.Node([counter.task], workers=1).__aenter__()
         for _ in range(3):
-            await counted.task.enqueue()
+            await counter.task.enqueue()
         return node
 
     node = asyncio.run(main())
@@ -152,30 +152,30 @@ def test_unclosed_node_stops_with_its_loop_and_logs_lost_jobs(
 
 
 def test_concurrent_stops_all_get_the_same_result() -> None:
-    counted = Counted(600)
+    counter = CountingTask(600)
     for _ in range(5):
-        with started(counted.task, workers=1) as node, ThreadPoolExecutor(8) as pool:
+        with started(counter.task, workers=1) as node, ThreadPoolExecutor(8) as pool:
             for _ in range(3):
-                counted.task.enqueue_soon().wait_accepted(PATIENCE_S)
+                counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
             answers = [pool.submit(node.stop, 0.05) for _ in range(4)]
             answers += [pool.submit(lambda: asyncio.run(node.aclose(0.05))) for _ in range(4)]
-            assert [it.result(PATIENCE_S) for it in answers] == [3] * 8
+            assert [item.result(TIMEOUT_S) for item in answers] == [3] * 8
         assert node.stop() == 3
 
 
 def test_second_stop_shortens_the_drain() -> None:
-    counted = Counted(600)
-    with started(counted.task, workers=1) as node, ThreadPoolExecutor(1) as pool:
-        counted.task.enqueue_soon().wait_accepted(PATIENCE_S)
+    counter = CountingTask(600)
+    with started(counter.task, workers=1) as node, ThreadPoolExecutor(1) as pool:
+        counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
         first = pool.submit(node.stop, 600)
         until(lambda: _refuses(node))
         assert node.stop(0) == 1
-        assert first.result(PATIENCE_S) == 1
+        assert first.result(TIMEOUT_S) == 1
 
 
 def _refuses(node: zhero.Node) -> bool:
     try:
-        add.on(node).enqueue_soon(1).wait_accepted(PATIENCE_S)
+        add.on(node).enqueue_soon(1).wait_accepted(TIMEOUT_S)
     except zhero.ZheroError:
         return True
     return False
@@ -205,7 +205,7 @@ def test_job_can_stop_its_own_node(kind: str) -> None:
 
     with started(on_loop if kind == "async" else in_thread, drain_timeout=600) as node:
         node.find_task("last").on(node).enqueue_soon()  # type: ignore[union-attr]
-        asyncio.run(asyncio.wait_for(node.wait_stopped(), PATIENCE_S))
+        asyncio.run(asyncio.wait_for(node.wait_stopped(), TIMEOUT_S))
         assert node.stop() == 0
     assert ended == [(0, 0)]
 
@@ -214,7 +214,7 @@ def test_stop_on_the_node_loop_does_not_block() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             assert node.stop() == 0
-            await asyncio.wait_for(node.wait_stopped(), PATIENCE_S)
+            await asyncio.wait_for(node.wait_stopped(), TIMEOUT_S)
 
     asyncio.run(main())
 
@@ -226,11 +226,11 @@ def test_concurrent_starts_start_the_node_once() -> None:
     for _ in range(5):
         node = zhero.Node([add])
         with ThreadPoolExecutor(8) as pool:
-            for it in [pool.submit(node.start) for _ in range(8)]:
-                it.result(PATIENCE_S)
+            for item in [pool.submit(node.start) for _ in range(8)]:
+                item.result(TIMEOUT_S)
         try:
-            assert add.enqueue_soon(1).result_sync(PATIENCE_S) == 2
-            assert len([it for it in threading.enumerate() if it.name == "zhero-heart"]) == 1
+            assert add.enqueue_soon(1).result_sync(TIMEOUT_S) == 2
+            assert len([item for item in threading.enumerate() if item.name == "zhero-heart"]) == 1
             node.start()
             assert len(node.members()) == 1
         finally:
@@ -245,7 +245,7 @@ def test_node_can_be_entered_only_once() -> None:
             with pytest.raises(zhero.NotRunning, match="is already running"):
                 await node.__aenter__()
             node.start()
-            assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
+            assert await (await add.enqueue(1)).result(TIMEOUT_S) == 2
         with pytest.raises(zhero.NotRunning, match="create a new node"):
             await node.__aenter__()
 
@@ -255,19 +255,19 @@ def test_node_can_be_entered_only_once() -> None:
 @pytest.fixture
 def slow_journal(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """An event that must be set before any journal can be opened."""
-    go_on, make = threading.Event(), Journal.__init__
+    may_open, make = threading.Event(), Journal.__init__
 
-    def slowly(self: Journal, *given: Any) -> None:
-        assert go_on.wait(PATIENCE_S)
-        make(self, *given)
+    def slowly(self: Journal, *settings: Any) -> None:
+        assert may_open.wait(TIMEOUT_S)
+        make(self, *settings)
 
     monkeypatch.setattr(Journal, "__init__", slowly)
-    yield go_on
-    go_on.set()
+    yield may_open
+    may_open.set()
 
 
 def opens_a_journal() -> bool:
-    return any(it.name == "zhero-journal" for it in threading.enumerate())
+    return any(item.name == "zhero-journal" for item in threading.enumerate())
 
 
 def test_stop_during_startup_takes_effect_afterwards(slow_journal: threading.Event, tmp_path: Path) -> None:
@@ -279,10 +279,10 @@ def test_stop_during_startup_takes_effect_afterwards(slow_journal: threading.Eve
         time.sleep(0.05)
         assert not stopping.done()
         slow_journal.set()
-        assert stopping.result(PATIENCE_S) == 0
-        starting.result(PATIENCE_S)
+        assert stopping.result(TIMEOUT_S) == 0
+        starting.result(TIMEOUT_S)
     with pytest.raises(zhero.NotRunning):
-        add.on(node).enqueue_soon(1).wait_accepted(PATIENCE_S)
+        add.on(node).enqueue_soon(1).wait_accepted(TIMEOUT_S)
 
 
 def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp_path: Path) -> None:
@@ -297,9 +297,9 @@ def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp
         with pytest.raises(asyncio.CancelledError):
             await starting
         async with node:  # the start can be retried
-            assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
+            assert await (await add.enqueue(1)).result(TIMEOUT_S) == 2
         async with zhero.Node([add], data_dir=tmp_path / "data"):
-            assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
+            assert await (await add.enqueue(1)).result(TIMEOUT_S) == 2
 
     asyncio.run(main())
 
@@ -315,17 +315,17 @@ def test_failed_start_cleans_up_and_can_be_retried(
     node.start()
     node.stop()  # process-wide resources are now open
     before = descriptors()
-    for door in ("start", "enter"):
+    for method in ("start", "enter"):
         node = zhero.Node([add], data_dir=tmp_path / "data")
         with monkeypatch.context() as patch:
             patch.setattr(*broken, fail)
             with pytest.raises(RuntimeError, match="new thread"):
-                node.start() if door == "start" else asyncio.run(node.__aenter__())  # type: ignore[func-returns-value]
+                node.start() if method == "start" else asyncio.run(node.__aenter__())  # type: ignore[func-returns-value]
         assert list(own_runtime_dir.glob("*/*.json")) == []
-        assert not [it.name for it in threading.enumerate() if it.name == "zhero-heart"]
+        assert not [item.name for item in threading.enumerate() if item.name == "zhero-heart"]
         until(lambda: descriptors() <= before)
         node.start()
-        assert add.enqueue_soon(1).result_sync(PATIENCE_S) == 2
+        assert add.enqueue_soon(1).result_sync(TIMEOUT_S) == 2
         node.stop()
 
 
@@ -366,9 +366,9 @@ def test_tasks_can_be_replaced_while_jobs_run() -> None:
         while time.monotonic() < until_s:
             jobs += [add.enqueue_soon(1) for _ in range(20)]
             node.set_tasks([add, other])
-        assert [job.result_sync(PATIENCE_S) for job in jobs] == [2] * len(jobs)
+        assert [job.result_sync(TIMEOUT_S) for job in jobs] == [2] * len(jobs)
         node.set_tasks([other])
-        assert other.enqueue_soon().result_sync(PATIENCE_S) == "other"
+        assert other.enqueue_soon().result_sync(TIMEOUT_S) == "other"
         assert "add" not in node.tasks
 
 
@@ -383,23 +383,23 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         loop.close()
         assert leaves.stop() == 0
         assert "stopped because its event loop was closed" in caplog.text
-        assert add.on(stays).enqueue_soon(1).result_sync(PATIENCE_S) == 2
+        assert add.on(stays).enqueue_soon(1).result_sync(TIMEOUT_S) == 2
         with pytest.raises(zhero.NotRunning):
-            waiting(None).result(PATIENCE_S)  # type: ignore[arg-type]
+            waiting(None).result(TIMEOUT_S)  # type: ignore[arg-type]
         # a node has 40 descriptors; the peer's number varies
         until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
 
 
 def test_stop_runs_an_idle_loop_to_drain_the_node() -> None:
-    counted = Counted()
+    counter = CountingTask()
     loop = asyncio.new_event_loop()
     try:
-        for stop in (lambda it: it.stop(), lambda it: asyncio.run(it.aclose())):
-            node = zhero.Node([counted.task])
+        for stop in (lambda item: item.stop(), lambda item: asyncio.run(item.aclose())):
+            node = zhero.Node([counter.task])
             loop.run_until_complete(node.__aenter__())
-            loop.run_until_complete(counted.task.enqueue())
+            loop.run_until_complete(counter.task.enqueue())
             assert stop(node) == 0
-        assert counted.ended == 2
+        assert counter.completed == 2
     finally:
         loop.close()
 
@@ -412,7 +412,7 @@ def test_node_stops_when_its_heartbeat_thread_fails(
 
     with started(add) as node:
         monkeypatch.setattr(HeartbeatThread, "_warn_if_blocked", fail)
-        asyncio.run(asyncio.wait_for(node.wait_stopped(), PATIENCE_S))
+        asyncio.run(asyncio.wait_for(node.wait_stopped(), TIMEOUT_S))
     assert "heartbeat thread failed" in caplog.text
 
 
@@ -425,16 +425,16 @@ def test_signal_can_interrupt_start_and_stop(slow_journal: threading.Event, tmp_
         threading.Timer(0.2, lambda: signal.pthread_kill(main or 0, signal.SIGUSR1)).start()
 
     before = signal.signal(signal.SIGUSR1, leave)
-    counted = Counted(600)
-    node = zhero.Node([counted.task], data_dir=tmp_path / "data", workers=1)
+    counter = CountingTask(600)
+    node = zhero.Node([counter.task], data_dir=tmp_path / "data", workers=1)
     try:
         soon()
         with pytest.raises(SystemExit):
             node.start()
         slow_journal.set()
-        asyncio.run(asyncio.wait_for(node.wait_stopped(), PATIENCE_S))
-        with started(counted.task) as other:
-            counted.task.on(other).enqueue_soon().wait_accepted(PATIENCE_S)
+        asyncio.run(asyncio.wait_for(node.wait_stopped(), TIMEOUT_S))
+        with started(counter.task) as other:
+            counter.task.on(other).enqueue_soon().wait_accepted(TIMEOUT_S)
             soon()
             with pytest.raises(SystemExit):
                 other.stop(600)
@@ -446,7 +446,7 @@ def test_signal_can_interrupt_start_and_stop(slow_journal: threading.Event, tmp_
 # --- random sequences of operations -----------------------------------------------------------------------------------
 
 
-class Ways:
+class RandomOperations:
     """One node, and the operations that threads apply to it at random."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -461,13 +461,13 @@ class Ways:
 
         self.task = work
         data_dir = folder / str(seed) if self.rng.random() < 0.3 else None
-        self.node = zhero.Node([work], workers=2, drain_timeout=PATIENCE_S, data_dir=data_dir)
-        self.keeps = data_dir is not None
+        self.node = zhero.Node([work], workers=2, drain_timeout=TIMEOUT_S, data_dir=data_dir)
+        self.has_journal = data_dir is not None
 
     def enqueue(self) -> None:
         for _ in range(5):
             job = self.task.on(self.node).enqueue_soon()
-            job.wait_accepted(PATIENCE_S)
+            job.wait_accepted(TIMEOUT_S)
             self.accepted.add(job.id)
 
     def enter(self) -> None:
@@ -480,19 +480,19 @@ class Ways:
     def leave_open(self) -> None:
         asyncio.run(self.node.__aenter__())
 
-    def give_up_starting(self) -> None:
+    def cancel_start(self) -> None:
         asyncio.run(asyncio.wait_for(self.node.__aenter__(), 0.005))
 
     def close(self) -> None:
         asyncio.run(self.node.aclose())
 
-    def give_up_closing(self) -> None:
+    def cancel_close(self) -> None:
         asyncio.run(asyncio.wait_for(self.node.aclose(), 0.005))
 
     def play(self, seed: int) -> None:
         rng, node = random.Random(seed), self.node
         often: list[Callable[[], Any]] = [node.start, self.enqueue, self.enqueue, lambda: node.set_tasks([self.task])]
-        seldom = [node.stop, self.enter, self.leave_open, self.give_up_starting, self.close, self.give_up_closing]
+        seldom = [node.stop, self.enter, self.leave_open, self.cancel_start, self.close, self.cancel_close]
         for turn in range(10):
             with contextlib.suppress(zhero.NodeError, TimeoutError):
                 rng.choice(seldom if rng.random() < turn / 40 else often)()
@@ -501,18 +501,18 @@ class Ways:
 def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path) -> None:
     before, states = descriptors(), set[str]()
     for seed in range(int(os.environ.get("ZHERO_LIVES", "40"))):
-        ways = Ways(seed, tmp_path)
+        operations = RandomOperations(seed, tmp_path)
         with ThreadPoolExecutor(4) as pool:
-            playing: list[Future[None]] = [pool.submit(ways.play, 10 * seed + number) for number in range(4)]
-            for it in playing:
-                it.result(3 * PATIENCE_S)
-        states.add(ways.node.state)
-        lost = ways.node.stop()
-        assert ways.node.state in ("new", "closed"), seed
-        if not ways.keeps:
-            assert len(ways.accepted - ways.ran) <= lost, seed
+            playing: list[Future[None]] = [pool.submit(operations.play, 10 * seed + number) for number in range(4)]
+            for item in playing:
+                item.result(3 * TIMEOUT_S)
+        states.add(operations.node.state)
+        lost = operations.node.stop()
+        assert operations.node.state in ("new", "closed"), seed
+        if not operations.has_journal:
+            assert len(operations.accepted - operations.ran) <= lost, seed
     assert states >= {"running", "closed"}
-    until(lambda: not [it.name for it in threading.enumerate() if it.name.startswith("zhero-")])
+    until(lambda: not [item.name for item in threading.enumerate() if item.name.startswith("zhero-")])
     until(lambda: descriptors() <= before + 5)
 
 
@@ -533,7 +533,7 @@ def test_job_cancelled_with_the_loop_runs_again_after_restart(tmp_path) -> None:
                 await asyncio.sleep(0.01)
         # The order in which asyncio.run cancels tasks is arbitrary. Here the worker comes first.
         for task in sorted(
-            asyncio.all_tasks() - {asyncio.current_task()}, key=lambda it: it.get_name() == "zhero-node"
+            asyncio.all_tasks() - {asyncio.current_task()}, key=lambda item: item.get_name() == "zhero-node"
         ):
             task.cancel()
         return job.id

@@ -16,7 +16,7 @@ import pytest
 import zhero
 
 CLUSTER = "limits-test"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 PROGRAM = """
 import json, sys, time
@@ -58,33 +58,33 @@ def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
             process.communicate()
 
 
-def most_at_once(runs: list[tuple[float, float]]) -> int:
-    at_once = most = 0
+def peak_concurrency(runs: list[tuple[float, float]]) -> int:
+    at_once = peak = 0
     for _, change in sorted([(begun, 1) for begun, _ in runs] + [(ended, -1) for _, ended in runs]):
         at_once += change
-        most = max(most, at_once)
-    return most
+        peak = max(peak, at_once)
+    return peak
 
 
 def test_max_running_setting_limits_all_tasks_together() -> None:
-    running = most = 0
+    running = peak = 0
 
     async def work() -> None:
-        nonlocal running, most
+        nonlocal running, peak
         running += 1
-        most = max(most, running)
+        peak = max(peak, running)
         await asyncio.sleep(0.01)
         running -= 1
 
-    async def live() -> None:
+    async def main() -> None:
         tasks = [zhero.task(name=name)(work) for name in ("one", "other")]
         async with zhero.Node(tasks, cluster=f"{CLUSTER}-all", data_dir="none", max_running=2) as node:
             jobs = [await node.enqueue(name) for name in ("one", "other") * 10]
             for job in jobs:
-                await job.result(PATIENCE_S)
+                await job.result(TIMEOUT_S)
 
-    asyncio.run(live())
-    assert most == 2
+    asyncio.run(main())
+    assert peak == 2
 
 
 def test_concurrency_limit_holds_across_three_processes(tmp_path: Path) -> None:
@@ -92,11 +92,11 @@ def test_concurrency_limit_holds_across_three_processes(tmp_path: Path) -> None:
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:
         jobs = [client.enqueue_sync("work", {"seconds": 0.02, "log": str(log)}) for _ in range(60)]
         for job in jobs:
-            job.result_sync(PATIENCE_S)
+            job.result_sync(TIMEOUT_S)
         assert all(process.poll() is None for process in started)
     runs = [tuple(json.loads(line)) for line in log.read_text().splitlines()]
     assert len(runs) == 60
-    assert most_at_once(runs) == 3
+    assert peak_concurrency(runs) == 3
 
 
 def test_take_applies_a_rate_limit_outside_jobs() -> None:
@@ -104,13 +104,13 @@ def test_take_applies_a_rate_limit_outside_jobs() -> None:
     with pytest.raises(zhero.NotBound, match="no node in this process"):
         asyncio.run(api.take())
 
-    async def live() -> float:
+    async def main() -> float:
         call = zhero.task(name="call", limits=[api])(lambda: None)
         async with zhero.Node([call], cluster=f"{CLUSTER}-take", data_dir="none") as node:
             began = time.monotonic()
             await api.take()
             await asyncio.gather(*[api.take() for _ in range(3)], api.take(cost=2), node.enqueue("call"))
-            await asyncio.to_thread(api.take_sync, timeout=PATIENCE_S)
+            await asyncio.to_thread(api.take_sync, timeout=TIMEOUT_S)
             return time.monotonic() - began
 
-    assert asyncio.run(live()) > 6 / 20
+    assert asyncio.run(main()) > 6 / 20

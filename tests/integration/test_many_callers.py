@@ -16,7 +16,7 @@ import zhero
 from zhero.hub import Hub
 
 pytestmark = pytest.mark.anyio
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 @pytest.fixture
@@ -55,51 +55,51 @@ async def hub(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[H
                 yield client
 
 
-async def at_once(hub: Hub, *enqueues: Awaitable[Any]) -> list[Any]:
+async def concurrently(hub: Hub, *enqueues: Awaitable[Any]) -> list[Any]:
     """Run the enqueues while another one is pending, and return the result or exception of each."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         return [*await asyncio.gather(echo.on(hub).enqueue(0), *enqueues, return_exceptions=True)][1:]
 
 
 @pytest.mark.parametrize("task", [once, echo.options(unique=zhero.Unique(per=60))], ids=["of the task", "of the call"])
 async def test_concurrent_duplicates_become_one_job(hub: Hub, task: Any) -> None:
-    jobs = await at_once(hub, *(task.on(hub).enqueue(value) for value in (1, 2, 1)))
+    jobs = await concurrently(hub, *(task.on(hub).enqueue(value) for value in (1, 2, 1)))
     assert [job.existed for job in jobs] == [False, False, True]
     assert jobs[0].id == jobs[2].id
-    assert [await job.result(PATIENCE_S) for job in jobs] == [1, 2, 1]
+    assert [await job.result(TIMEOUT_S) for job in jobs] == [1, 2, 1]
 
 
 async def test_only_the_duplicate_in_a_batch_is_refused(hub: Hub) -> None:
-    first, second, other = await at_once(hub, *(strictly_once.on(hub).enqueue(value) for value in (1, 1, 2)))
+    first, second, other = await concurrently(hub, *(strictly_once.on(hub).enqueue(value) for value in (1, 1, 2)))
     assert isinstance(second, zhero.AlreadyQueued)
     assert second.job_id == first.id
-    assert await other.result(PATIENCE_S) == 2
+    assert await other.result(TIMEOUT_S) == 2
 
 
 async def test_concurrent_workflows_keep_their_steps(hub: Hub) -> None:
     flows = [zhero.Flow("echo"), zhero.Flow("echo")]
     for value, flow in enumerate(flows):
         flow.add(echo, value)
-    jobs = await at_once(hub, *(flow.on(hub).enqueue() for flow in flows))
-    assert [await job.result(PATIENCE_S) for job in jobs] == [0, 1]
+    jobs = await concurrently(hub, *(flow.on(hub).enqueue() for flow in flows))
+    assert [await job.result(TIMEOUT_S) for job in jobs] == [0, 1]
 
 
 async def test_only_the_first_enqueue_starts_a_periodic_task(hub: Hub) -> None:
     await hub.stop_task("tick")
-    first, second = await at_once(hub, hub.enqueue("tick"), hub.enqueue("tick"))
+    first, second = await concurrently(hub, hub.enqueue("tick"), hub.enqueue("tick"))
     assert isinstance(first, zhero.Job)
     assert isinstance(second, zhero.AlreadyQueued)
 
 
 async def test_invalid_arguments_fail_only_their_own_enqueue(hub: Hub) -> None:
-    one, wrong, other = await at_once(hub, *(hub.enqueue("echo", {key: 7}) for key in ("value", "valeu", "value")))
+    one, wrong, other = await concurrently(hub, *(hub.enqueue("echo", {key: 7}) for key in ("value", "valeu", "value")))
     assert isinstance(wrong, zhero.ParamsInvalid)
-    assert [await job.result(PATIENCE_S) for job in (one, other)] == [7, 7]
+    assert [await job.result(TIMEOUT_S) for job in (one, other)] == [7, 7]
 
 
 async def test_each_duplicate_emits_an_event() -> None:
     async with zhero.Node([once], data_dir="none") as node:
         events = node.events()
         jobs = [once.enqueue_soon(1) for _ in range(3)] + await once.enqueue_many([{"value": 2}] * 2)
-        assert [await job.result(PATIENCE_S) for job in jobs] == [1, 1, 1, 2, 2]
+        assert [await job.result(TIMEOUT_S) for job in jobs] == [1, 1, 1, 2, 2]
     assert [getattr(event, "kind", "") async for event in events].count("merged") == 3

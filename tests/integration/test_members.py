@@ -23,7 +23,7 @@ from zhero.cluster.seeds import REFRESH_INTERVAL_S
 from zhero.core.schema.values import NodeId
 from zhero.views.events import MemberEventKind
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 CLUSTER = "members-test"
 QUICK: dict[str, Any] = {"cluster": CLUSTER, "profile": "fast", "drain_timeout": 5}
 
@@ -52,7 +52,7 @@ asyncio.run(main())
 """
 """A program that runs a node, and stops it or blocks its event loop on commands from stdin."""
 
-NURSERY = """
+RESTARTER = """
 import asyncio, json, os, signal, sys
 import zhero
 
@@ -84,38 +84,41 @@ async def add(a: int, b: int) -> int:
 
 async def until(condition: Callable[[], Any]) -> None:
     """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.01)
 
 
 def alive(node: zhero.Node) -> set[str]:
-    return {it.name for it in node.members() if it.standing == "alive"}
+    return {member.name for member in node.members() if member.standing == "alive"}
 
 
-async def joined(*nodes: zhero.Node, others: tuple[str, ...] = ()) -> None:
+async def wait_joined(*nodes: zhero.Node, others: tuple[str, ...] = ()) -> None:
     """Wait until each node sees exactly these nodes and the named others as alive."""
     names = {node.name for node in nodes} | set(others)
     await until(lambda: all(alive(node) == names for node in nodes))
 
 
-async def beats_of(name: str, *nodes: zhero.Node) -> None:
+async def wait_for_heartbeats(name: str, *nodes: zhero.Node) -> None:
     """Wait until the nodes have received several heartbeats from the member, so that a connection exists to lose."""
     for node in nodes:
         for _ in range(3):
             silent_ms = 0
 
-            def fell(node: zhero.Node = node) -> bool:
+            def has_new_heartbeat(node: zhero.Node = node) -> bool:
                 nonlocal silent_ms
-                before, silent_ms = silent_ms, next(it.silent_ms for it in node.members() if it.name == name)
+                before, silent_ms = (
+                    silent_ms,
+                    next(member.silent_ms for member in node.members() if member.name == name),
+                )
                 return silent_ms < before
 
-            await until(fell)
+            await until(has_new_heartbeat)
 
 
 async def next_event(events: zhero.Events, *kinds: str) -> Any:
     """Return the next member event of one of the given kinds."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async for event in events:
             if isinstance(event, zhero.MemberEvent) and event.kind in kinds:
                 return event
@@ -123,9 +126,9 @@ async def next_event(events: zhero.Events, *kinds: str) -> Any:
 
 
 @contextlib.asynccontextmanager
-async def child(name: str, **given: Any) -> AsyncIterator[subprocess.Popen[bytes]]:
+async def child(name: str, **overrides: Any) -> AsyncIterator[subprocess.Popen[bytes]]:
     """Run a node in a child process, and kill the process on exit."""
-    settings = json.dumps({**QUICK, "name": name, **given})
+    settings = json.dumps({**QUICK, "name": name, **overrides})
     process = subprocess.Popen([sys.executable, "-c", CHILD, settings], stdin=subprocess.PIPE)
     try:
         yield process
@@ -136,7 +139,7 @@ async def child(name: str, **given: Any) -> AsyncIterator[subprocess.Popen[bytes
         process.stdin.close()
 
 
-def tell(process: subprocess.Popen[bytes], command: str) -> None:
+def send_command(process: subprocess.Popen[bytes], command: str) -> None:
     assert process.stdin is not None
     process.stdin.write(command.encode() + b"\n")
     process.stdin.flush()
@@ -165,15 +168,15 @@ def test_local_nodes_find_each_other_without_settings() -> None:
             zhero.Node([add], name="two", **QUICK) as two,
             zhero.Node([], name="three", **QUICK) as three,
         ):
-            await joined(one, two, three)
+            await wait_joined(one, two, three)
             for node in (one, two, three):
-                found = {it.name: it for it in node.members()}
-                assert [name for name, it in found.items() if it.is_me] == [node.name]
-                assert sorted(it.joined for it in found.values()) == [1, 2, 3]
-                assert all(it.pid == os.getpid() and it.slots == 8 for it in found.values() if it.is_me)
-                await until(lambda node=node: all("runAction" in it.tasks for it in node.members()))
-                assert "add" in {it.name: it for it in node.members()}["two"].tasks
-                assert {it.name for it in (await node.status()).members} == {"one", "two", "three"}
+                found = {member.name: member for member in node.members()}
+                assert [name for name, member in found.items() if member.is_me] == [node.name]
+                assert sorted(member.joined for member in found.values()) == [1, 2, 3]
+                assert all(member.pid == os.getpid() and member.slots == 8 for member in found.values() if member.is_me)
+                await until(lambda node=node: all("runAction" in member.tasks for member in node.members()))
+                assert "add" in {member.name: member for member in node.members()}["two"].tasks
+                assert {member.name for member in (await node.status()).members} == {"one", "two", "three"}
 
     asyncio.run(main())
 
@@ -183,8 +186,8 @@ def test_nodes_that_start_at_once_become_one_cluster() -> None:
         nodes = [zhero.Node([], name=f"node-{number}", **QUICK) for number in range(6)]
         async with contextlib.AsyncExitStack() as stack:
             await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
-            await joined(*nodes)
-            await until(lambda: len({tuple(sorted(it.joined for it in node.members())) for node in nodes}) == 1)
+            await wait_joined(*nodes)
+            await until(lambda: len({tuple(sorted(member.joined for member in node.members())) for node in nodes}) == 1)
 
     asyncio.run(main())
 
@@ -193,12 +196,12 @@ def test_only_nodes_with_same_cluster_name_join() -> None:
     async def main() -> None:
         async with (
             zhero.Node([add], name="one", **QUICK) as one,
-            zhero.Node([add], name="outsider", **QUICK | {"cluster": "another"}) as stranger,
+            zhero.Node([add], name="outsider", **QUICK | {"cluster": "another"}) as outsider,
             child("two") as process,
         ):
-            await joined(one, others=("two",))
-            assert {it.name: it.pid for it in one.members()}["two"] == process.pid
-            assert alive(stranger) == {"outsider"}
+            await wait_joined(one, others=("two",))
+            assert {member.name: member.pid for member in one.members()}["two"] == process.pid
+            assert alive(outsider) == {"outsider"}
 
     asyncio.run(main())
 
@@ -213,9 +216,9 @@ def test_node_joins_seed_by_name_or_address_even_later(tmp_path: Path, monkeypat
             zhero.Node([], name="early", join=f"tcp://localhost:{port}", **QUICK) as early,
             zhero.Node([], name="late", bind=f"tcp://127.0.0.1:{port}", **QUICK | late) as node,
         ):
-            await joined(early, node)
+            await wait_joined(early, node)
             async with zhero.Node([], name="third", **QUICK | third) as other:
-                await joined(early, node, other)
+                await wait_joined(early, node, other)
 
     asyncio.run(main())
 
@@ -233,16 +236,18 @@ def test_workers_on_two_hosts_share_one_port_per_host(tmp_path: Path) -> None:
             return zhero.Node([add], name=f"{host}-{number}", **where, **shared)
 
         workers = [worker(host, number) for host in (0, 1) for number in range(3)]
-        await asyncio.gather(*(it.__aenter__() for it in workers))
+        await asyncio.gather(*(node.__aenter__() for node in workers))
         try:
-            await joined(*workers)
-            first = next(it for it in workers if f":{port}" in next(me for me in it.members() if me.is_me).endpoint)
+            await wait_joined(*workers)
+            first = next(
+                node for node in workers if f":{port}" in next(me for me in node.members() if me.is_me).endpoint
+            )
             await first.aclose()
             workers.remove(first)
             async with worker(1, 4) as late:
-                await joined(*workers, late)
+                await wait_joined(*workers, late)
         finally:
-            await asyncio.gather(*(it.aclose() for it in workers))
+            await asyncio.gather(*(node.aclose() for node in workers))
 
     asyncio.run(main())
 
@@ -256,7 +261,7 @@ def test_runtime_entry_of_killed_node_is_removed(own_runtime_dir: Path) -> None:
         (left,) = own_runtime_dir.glob("*/*.json")
         async with zhero.Node([add], name="one", **QUICK) as one:
             assert not left.exists()
-            assert await (await add.enqueue(1, 2)).result(PATIENCE_S) == 3
+            assert await (await add.enqueue(1, 2)).result(TIMEOUT_S) == 3
             assert alive(one) == {"one"}
 
     asyncio.run(main())
@@ -267,7 +272,7 @@ def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
         async with zhero.Node([], name="one", **QUICK):
             (file,) = own_runtime_dir.glob("*/*.json")
             file.unlink()
-            assert REFRESH_INTERVAL_S < PATIENCE_S
+            assert REFRESH_INTERVAL_S < TIMEOUT_S
             await until(file.exists)
 
     asyncio.run(main())
@@ -281,8 +286,8 @@ def test_silent_process_in_runtime_dir_does_not_block_cluster(own_runtime_dir: P
             endpoint = f"tcp://127.0.0.1:{mute.getsockname()[1]}"
             Directory(own_runtime_dir, CLUSTER).announce(NodeEntry(NodeId(bytes(16)), 1, "mute", endpoint, 1, "0", 1))
             async with zhero.Node([add], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
-                await joined(one, two)
-                assert await (await add.on(one).enqueue(1, 2)).result(PATIENCE_S) == 3
+                await wait_joined(one, two)
+                assert await (await add.on(one).enqueue(1, 2)).result(TIMEOUT_S) == 3
 
     asyncio.run(main())
 
@@ -292,9 +297,9 @@ def test_members_connect_to_advertised_endpoint() -> None:
         port = two_free_ports()
         where = {"bind": f"tcp://127.0.0.1:{port}", "advertise": f"tcp://localhost:{port}"}
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK, **where) as two:
-            await joined(one, two)
-            assert {it.name: it.endpoint for it in one.members()}["two"] == f"tcp://localhost:{port}"
-            await until(lambda: all(it.silent_ms < 1_000 for it in one.members()))
+            await wait_joined(one, two)
+            assert {member.name: member.endpoint for member in one.members()}["two"] == f"tcp://localhost:{port}"
+            await until(lambda: all(member.silent_ms < 1_000 for member in one.members()))
 
     asyncio.run(main())
 
@@ -330,12 +335,12 @@ def test_two_zhero_run_commands_join_one_cluster(tmp_path: Path) -> None:
                 stack.callback(run.kill)
                 runs.append(run)
             async with zhero.Node([], name="one", **QUICK) as one:
-                await joined(one, others=("a", "b"))
-                assert {it.pid for it in one.members()} == {os.getpid(), *(run.pid for run in runs)}
+                await wait_joined(one, others=("a", "b"))
+                assert {member.pid for member in one.members()} == {os.getpid(), *(run.pid for run in runs)}
                 for run in runs:
                     run.terminate()
-                await joined(one)
-                assert [await asyncio.to_thread(run.wait, PATIENCE_S) for run in runs] == [0, 0]
+                await wait_joined(one)
+                assert [await asyncio.to_thread(run.wait, TIMEOUT_S) for run in runs] == [0, 0]
 
     asyncio.run(main())
 
@@ -349,11 +354,11 @@ def test_all_members_detect_killed_process() -> None:
             events = one.events(), two.events()
             for _ in range(3):
                 async with child("three") as process:
-                    await joined(one, two, others=("three",))
-                    await beats_of("three", one, two)
+                    await wait_joined(one, two, others=("three",))
+                    await wait_for_heartbeats("three", one, two)
                     process.kill()
-                    for its in events:
-                        died = await next_event(its, "died", "left", "suspected")
+                    for event_stream in events:
+                        died = await next_event(event_stream, "died", "left", "suspected")
                         assert (died.kind, died.name) == ("died", "three")
                         assert died.detail in ("refused", "told")  # not "silent", which takes seconds
                     assert "three" not in alive(one) | alive(two)
@@ -365,8 +370,8 @@ def test_single_survivor_detects_kill_by_refused_connect() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             events = one.events()
-            await joined(one, others=("two",))
-            await beats_of("two", one)
+            await wait_joined(one, others=("two",))
+            await wait_for_heartbeats("two", one)
             process.kill()
             died = await next_event(events, "died", "left", "suspected")
             assert (died.kind, died.detail) == ("died", "refused")
@@ -383,12 +388,14 @@ def test_restart_on_same_port_is_a_new_member() -> None:
             for _ in range(4):
                 async with child("three", bind=bind) as process:
 
-                    def is_here(node: zhero.Node) -> bool:
-                        found = [it for it in node.members() if it.name == "three" and it.standing == "alive"]
-                        return [it.pid for it in found] == [process.pid]
+                    def sees_new_process(node: zhero.Node) -> bool:
+                        found = [
+                            member for member in node.members() if member.name == "three" and member.standing == "alive"
+                        ]
+                        return [member.pid for member in found] == [process.pid]
 
-                    await until(lambda: is_here(one) and is_here(two))
-                    ids += [it.id for it in one.members() if it.name == "three"]
+                    await until(lambda: sees_new_process(one) and sees_new_process(two))
+                    ids += [member.id for member in one.members() if member.name == "three"]
                     process.kill()
                     process.wait()
             assert len(set(ids)) == len(ids) == 4
@@ -399,7 +406,7 @@ def test_restart_on_same_port_is_a_new_member() -> None:
 def test_stopped_process_rejoins_after_sigcont() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
             events = one.events()
             process.send_signal(signal.SIGSTOP)
             try:
@@ -407,7 +414,7 @@ def test_stopped_process_rejoins_after_sigcont() -> None:
                 assert (died.kind, died.name) == ("died", "two")
             finally:
                 process.send_signal(signal.SIGCONT)
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
 
     asyncio.run(main())
 
@@ -416,19 +423,19 @@ def test_every_cluster_query_names_unresponsive_members() -> None:
     async def ask(hub: zhero.Node | zhero.Client) -> list[tuple[str, ...]]:
         async with asyncio.TaskGroup() as group:
             asked = [
-                group.create_task(it)
-                for it in (hub.all_jobs(), hub.failed_jobs(), hub.queue_length("global"), hub.stats(), hub.status())
+                group.create_task(query)
+                for query in (hub.all_jobs(), hub.failed_jobs(), hub.queue_length("global"), hub.stats(), hub.status())
             ]
-        return [it.result().silent for it in asked]
+        return [query.result().silent for query in asked]
 
     async def main() -> None:
         settings = QUICK | {"profile": "wan"}  # so that the stopped node is not declared dead during the queries
         async with (
             zhero.Node([], name="one", **settings) as one,
             child("two", profile="wan") as process,
-            zhero.Client(CLUSTER, [one.members()[0].endpoint], timeout=PATIENCE_S) as client,
+            zhero.Client(CLUSTER, [one.members()[0].endpoint], timeout=TIMEOUT_S) as client,
         ):
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
             assert await ask(one) == await ask(client) == [()] * 5
             process.send_signal(signal.SIGSTOP)
             try:
@@ -445,16 +452,16 @@ def test_graceful_stop_is_reported_as_left() -> None:
         async with zhero.Node([], name="one", **QUICK) as one:
             events = one.events()
             async with zhero.Node([], name="two", **QUICK) as two:
-                await joined(one, two)
+                await wait_joined(one, two)
             left = await next_event(events, "left", "died")
             assert (left.kind, left.name) == ("left", "two")
             async with child("three") as process:
-                await joined(one, others=("three",))
-                await beats_of("three", one)  # make sure that it has finished joining before it stops
-                tell(process, "stop")
+                await wait_joined(one, others=("three",))
+                await wait_for_heartbeats("three", one)  # make sure that it has finished joining before it stops
+                send_command(process, "stop")
                 left = await next_event(events, "left", "died")
                 assert (left.kind, left.name) == ("left", "three")
-                assert await asyncio.to_thread(process.wait, PATIENCE_S) == 0
+                assert await asyncio.to_thread(process.wait, TIMEOUT_S) == 0
 
     asyncio.run(main())
 
@@ -468,7 +475,7 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
             (me,) = one.members()
             async with zhero.Node([], name="two", join=me.endpoint, **QUICK | second) as two:
                 ends = [asyncio.ensure_future(node.wait_stopped()) for node in (one, two)]
-                stopped, _ = await asyncio.wait(ends, timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
+                stopped, _ = await asyncio.wait(ends, timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
                 assert stopped == {ends[1]}
                 with pytest.raises(zhero.NotRunning):
                     two.members()
@@ -485,13 +492,13 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 def test_node_with_blocked_loop_is_lagging_not_dead(how: str) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
             events = one.events()
-            tell(process, f"{how} 10")
+            send_command(process, f"{how} 10")
             kinds = [(await next_event(events, *get_args(MemberEventKind))).kind for _ in range(2)]
             assert kinds == ["lagging", "recovered"]
             assert alive(one) == {"one", "two"}
-            tell(process, "stop")
+            send_command(process, "stop")
             assert (await next_event(events, *get_args(MemberEventKind))).kind == "left"
 
     asyncio.run(main())
@@ -501,14 +508,14 @@ def test_holding_gil_for_three_seconds_causes_no_failover() -> None:
     async def main() -> None:
         lan = QUICK | {"profile": "lan"}
         async with zhero.Node([], name="one", **lan) as one, child("two", profile="lan") as process:
-            await joined(one, others=("two",))
-            await beats_of("two", one)
+            await wait_joined(one, others=("two",))
+            await wait_for_heartbeats("two", one)
             events = one.events()
-            tell(process, "hold 3")
+            send_command(process, "hold 3")
             # the heartbeat thread is blocked too
-            await until(lambda: max(it.silent_ms for it in one.members()) > 1_500)
-            await beats_of("two", one)
-            tell(process, "stop")
+            await until(lambda: max(member.silent_ms for member in one.members()) > 1_500)
+            await wait_for_heartbeats("two", one)
+            send_command(process, "stop")
             assert (await next_event(events, "died", "left")).kind == "left"
 
     asyncio.run(main())
@@ -517,12 +524,12 @@ def test_holding_gil_for_three_seconds_causes_no_failover() -> None:
 def test_stuck_loop_is_declared_dead_and_then_rejoins() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two", stuck_after=2) as process:
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
             events = one.events()
-            tell(process, "sleep 8")
+            send_command(process, "sleep 8")
             died = await next_event(events, "died", "left")
             assert (died.kind, died.name) == ("died", "two")
-            await joined(one, others=("two",))
+            await wait_joined(one, others=("two",))
 
     asyncio.run(main())
 
@@ -553,9 +560,9 @@ def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
         async with zhero.Node([add], name="one", **QUICK) as one:
             events, slow = one.events(), one.events(buffer=2)
             job = await add.enqueue(1, 2)
-            assert await job.result(PATIENCE_S) == 3
-        told = [event async for event in events if isinstance(event, zhero.JobEvent)]
-        assert [(it.kind, it.id, it.name) for it in told] == [
+            assert await job.result(TIMEOUT_S) == 3
+        job_events = [event async for event in events if isinstance(event, zhero.JobEvent)]
+        assert [(event.kind, event.id, event.name) for event in job_events] == [
             (kind, job.id, "add") for kind in ("queued", "started", "succeeded")
         ]
         missed = [event async for event in slow]
@@ -573,7 +580,7 @@ def test_events_reach_a_reader_on_another_loop() -> None:
         async def main() -> None:
             events = node.events()
             job = add.enqueue_soon(1, 2)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 async for event in events:
                     if isinstance(event, zhero.JobEvent) and event.kind == "succeeded":
                         assert event.id == job.id
@@ -590,11 +597,11 @@ def test_events_reach_a_reader_on_another_loop() -> None:
 def test_thirty_joins_and_leaves_leak_no_descriptors() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
-            await joined(one, two)
+            await wait_joined(one, two)
             before = 0
             for number in range(30):
                 async with zhero.Node([], name="three", **QUICK) as three:
-                    await joined(one, two, three)
+                    await wait_joined(one, two, three)
                 await until(lambda: alive(one) == alive(two) == {"one", "two"})
                 if number == 4:
                     before = len(os.listdir("/proc/self/fd"))
@@ -610,53 +617,58 @@ def test_fifty_peer_kills_leak_no_descriptors_or_threads() -> None:
         settings = {**QUICK, "name": "other", "bind": f"tcp://127.0.0.1:{two_free_ports()}"}
         async with (
             zhero.Node([], name="one", **QUICK) as one,
-            nursery(settings) as begin,
+            restarter(settings) as restart,
         ):
 
-            async def begun() -> int:
-                pid = await begin()  # its slots are known after its first heartbeat
-                await until(lambda: [it.pid for it in one.members() if it.slots and not it.is_me] == [pid])
+            async def restart_and_wait() -> int:
+                pid = await restart()  # its slots are known after its first heartbeat
+                await until(
+                    lambda: [member.pid for member in one.members() if member.slots and not member.is_me] == [pid]
+                )
                 return pid
 
             before = Counter[str]()
             for number in range(50):
-                pid = await begun()
+                pid = await restart_and_wait()
                 if 4 <= number < 10:  # sample several times, because a connection may not be up yet
-                    before |= what_is_held()
+                    before |= count_resources()
                 if number % 2:
                     os.kill(pid, signal.SIGKILL)
                     await until(lambda: len(one.members()) == 1)
-            await begun()
-            await until(lambda: all(count <= before[what] for what, count in what_is_held().items()))
+            await restart_and_wait()
+            await until(lambda: all(count <= before[resource] for resource, count in count_resources().items()))
 
     asyncio.run(main())
 
 
 @contextlib.asynccontextmanager
-async def nursery(settings: dict[str, Any]) -> AsyncIterator[Callable[[], Awaitable[int]]]:
+async def restarter(settings: dict[str, Any]) -> AsyncIterator[Callable[[], Awaitable[int]]]:
     """Provide a function that restarts a node in a child process and returns its process id."""
     process = subprocess.Popen(
-        [sys.executable, "-c", NURSERY, json.dumps(settings)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", RESTARTER, json.dumps(settings)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     assert process.stdin is not None
     assert process.stdout is not None
-    given, told = process.stdin, process.stdout
+    stdin, stdout = process.stdin, process.stdout
 
-    async def begin() -> int:
-        given.write("again\n")
-        given.flush()
-        async with asyncio.timeout(PATIENCE_S):
-            return int(await asyncio.to_thread(told.readline))
+    async def restart() -> int:
+        stdin.write("again\n")
+        stdin.flush()
+        async with asyncio.timeout(TIMEOUT_S):
+            return int(await asyncio.to_thread(stdout.readline))
 
     try:
-        yield begin
+        yield restart
     finally:
-        given.close()
-        process.wait(PATIENCE_S)
-        told.close()
+        stdin.close()
+        process.wait(TIMEOUT_S)
+        stdout.close()
 
 
-def what_is_held() -> Counter[str]:
+def count_resources() -> Counter[str]:
     """Count the descriptors, sockets and threads of this process, including those of libraries."""
     held = Counter({"threads": len(os.listdir("/proc/self/task")), "descriptors": 0, "sockets": 0})
     for name in os.listdir("/proc/self/fd"):

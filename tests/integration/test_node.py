@@ -16,7 +16,7 @@ import pytest
 import zhero
 from zhero.runtime.callers import CALLS_PER_ITERATION
 
-QUICK: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
+NODE_OPTIONS: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
 
 
 @zhero.task
@@ -58,7 +58,7 @@ async def until(condition: Any) -> None:
 
 def test_job_runs_and_returns_its_result() -> None:
     async def main() -> None:
-        async with zhero.Node([add], **QUICK):
+        async with zhero.Node([add], **NODE_OPTIONS):
             job = await add.enqueue(2, b=3)
             assert await job.result(10) == 5
             assert await add.run(4) == 5
@@ -69,7 +69,7 @@ def test_job_runs_and_returns_its_result() -> None:
 
 def test_plain_function_runs_in_a_thread_with_tuples_intact() -> None:
     async def main() -> None:
-        async with zhero.Node([whoami], **QUICK):
+        async with zhero.Node([whoami], **NODE_OPTIONS):
             name, pair = await (await whoami.enqueue((1, 2))).result(10)
             assert name.startswith("zhero-")
             assert pair == (1, 2)
@@ -79,7 +79,7 @@ def test_plain_function_runs_in_a_thread_with_tuples_intact() -> None:
 
 def test_crashed_child_process_fails_only_its_job() -> None:
     async def main() -> None:
-        async with zhero.Node([square], **QUICK):
+        async with zhero.Node([square], **NODE_OPTIONS):
             assert await (await square.enqueue(7)).result(20) == 49
             with pytest.raises(zhero.JobCrashed, match="SIGSEGV"):
                 await (await square.enqueue(-1)).result(20)
@@ -90,7 +90,7 @@ def test_crashed_child_process_fails_only_its_job() -> None:
 
 def test_failed_job_keeps_its_traceback_and_becomes_a_dead_letter() -> None:
     async def main() -> None:
-        async with zhero.Node([Fails], **QUICK) as node:
+        async with zhero.Node([Fails], **NODE_OPTIONS) as node:
             job = await node.enqueue("fails", {"why": "no reason"})
             with pytest.raises(zhero.JobFailed, match="no reason") as failed:
                 await job.result(10)
@@ -132,7 +132,7 @@ def test_fencing_token_grows_with_each_retry() -> None:
         return "well"
 
     async def main() -> None:
-        async with zhero.Node([flaky], **QUICK):
+        async with zhero.Node([flaky], **NODE_OPTIONS):
             assert await (await flaky.enqueue()).result(10) == "well"
 
     asyncio.run(main())
@@ -141,19 +141,19 @@ def test_fencing_token_grows_with_each_retry() -> None:
 
 def test_concurrency_equals_the_number_of_workers() -> None:
     running = 0
-    most = 0
+    peak = 0
     release = asyncio.Event()
 
     @zhero.task
     async def hold() -> None:
-        nonlocal running, most
+        nonlocal running, peak
         running += 1
-        most = max(most, running)
+        peak = max(peak, running)
         await release.wait()
         running -= 1
 
     async def main() -> None:
-        async with zhero.Node([hold], workers=3, **QUICK) as node:
+        async with zhero.Node([hold], workers=3, **NODE_OPTIONS) as node:
             jobs = await node.enqueue_many(hold, [{}] * 4)
             await until(lambda: running == 3)
             assert await node.queue_length("processing") == 3
@@ -164,7 +164,7 @@ def test_concurrency_equals_the_number_of_workers() -> None:
                 await job.result(10)
 
     asyncio.run(main())
-    assert most == 3
+    assert peak == 3
 
 
 def test_enqueue_returns_before_the_job_starts() -> None:
@@ -175,7 +175,7 @@ def test_enqueue_returns_before_the_job_starts() -> None:
         async def note() -> None:
             started.append(1)
 
-        async with zhero.Node([note], **QUICK):
+        async with zhero.Node([note], **NODE_OPTIONS):
             await (await note.enqueue()).result(10)
             job = await note.enqueue()
             assert started == [1]
@@ -186,22 +186,22 @@ def test_enqueue_returns_before_the_job_starts() -> None:
 
 def test_busy_caller_yields_to_the_event_loop() -> None:
     async def main() -> None:
-        async with zhero.Node([add], **QUICK) as node:
-            loop, turns = asyncio.get_running_loop(), 0
+        async with zhero.Node([add], **NODE_OPTIONS) as node:
+            loop, iterations = asyncio.get_running_loop(), 0
 
-            def turn() -> None:
-                nonlocal turns
-                turns += 1
-                loop.call_soon(turn)
+            def count_iteration() -> None:
+                nonlocal iterations
+                iterations += 1
+                loop.call_soon(count_iteration)
 
-            loop.call_soon(turn)
+            loop.call_soon(count_iteration)
             for _ in range(10):
                 await node.enqueue_many(add, [{"a": 1}] * (CALLS_PER_ITERATION + 1))
-            assert turns >= 10
-            turns = 0
+            assert iterations >= 10
+            iterations = 0
             for _ in range(10 * CALLS_PER_ITERATION):
                 await add.enqueue(1)
-            assert 1 <= turns <= 10
+            assert 1 <= iterations <= 10
 
     asyncio.run(main())
 
@@ -212,7 +212,7 @@ def test_delayed_job_never_starts_early() -> None:
         return time.time() * 1000
 
     async def main() -> None:
-        async with zhero.Node([when], **QUICK) as node:
+        async with zhero.Node([when], **NODE_OPTIONS) as node:
             run_at = time.time() * 1000 + 120
             jobs = [await when.options(run_at=run_at).enqueue() for _ in range(20)]
             assert await node.queue_length("delayed") == 20
@@ -232,7 +232,7 @@ def test_five_periodic_tasks_all_keep_running() -> None:
         return tick
 
     async def main() -> None:
-        async with zhero.Node([periodic(number) for number in counts], **QUICK) as node:
+        async with zhero.Node([periodic(number) for number in counts], **NODE_OPTIONS) as node:
             with pytest.raises(zhero.AlreadyQueued):
                 await node.enqueue("tick0")
             await until(lambda: min(counts.values()) >= 5)
@@ -248,7 +248,7 @@ def test_job_can_await_another_with_one_worker() -> None:
         return await (await add.enqueue(20, 1)).result(10) * 2
 
     async def main() -> None:
-        async with zhero.Node([outer, add], workers=1, **QUICK):
+        async with zhero.Node([outer, add], workers=1, **NODE_OPTIONS):
             assert await (await outer.enqueue()).result(10) == 42
 
     asyncio.run(main())
@@ -264,7 +264,7 @@ def test_timeout_and_cancel_interrupt_a_coroutine() -> None:
         await asyncio.sleep(60)
 
     async def main() -> None:
-        async with zhero.Node([slow, endless], **QUICK) as node:
+        async with zhero.Node([slow, endless], **NODE_OPTIONS) as node:
             with pytest.raises(zhero.JobTimedOut):
                 await (await slow.enqueue()).result(10)
             job = await endless.enqueue()
@@ -281,7 +281,7 @@ def test_timeout_and_cancel_interrupt_a_coroutine() -> None:
 
 def test_broadcast_has_one_outcome_per_member() -> None:
     async def main() -> None:
-        async with zhero.Node([everywhere], name="one", **QUICK):
+        async with zhero.Node([everywhere], name="one", **NODE_OPTIONS):
             outcomes = await (await everywhere.enqueue()).result(10)
             assert outcomes.results() == {"one": "here"}
             assert outcomes.ok
@@ -330,16 +330,16 @@ def test_invalid_enqueues_queue_nothing() -> None:
 
 def test_concurrent_enqueues_fill_the_queue_in_order(tmp_path: Path) -> None:
     async def main() -> None:
-        site: dict[str, Any] = {**QUICK, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
-        async with zhero.Node([add], workers=0, max_jobs=100, **site) as node, zhero.Node([], **site) as other:
+        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        async with zhero.Node([add], workers=0, max_jobs=100, **options) as node, zhero.Node([], **options) as other:
             await until(lambda: len(node.members()) == len(other.members()) == 2)
-            made = await asyncio.gather(*(add.on(node).enqueue(n) for n in range(300)), return_exceptions=True)
-            taken = [it for it in made if isinstance(it, zhero.Job)]
-            assert made[: len(taken)] == taken
-            assert 90 < len(taken) <= 100
-            assert all(isinstance(it, zhero.QueueFull) for it in made[len(taken) :])
+            results = await asyncio.gather(*(add.on(node).enqueue(n) for n in range(300)), return_exceptions=True)
+            accepted = [item for item in results if isinstance(item, zhero.Job)]
+            assert results[: len(accepted)] == accepted
+            assert 90 < len(accepted) <= 100
+            assert all(isinstance(item, zhero.QueueFull) for item in results[len(accepted) :])
             listed = await node.all_jobs("add")
-            assert set(listed) == {it.id for it in taken}
+            assert set(listed) == {item.id for item in accepted}
 
     asyncio.run(main())
 
@@ -349,8 +349,8 @@ def test_only_one_concurrent_enqueue_restarts_a_periodic_task(tmp_path: Path) ->
     async def hourly() -> None: ...
 
     async def main() -> None:
-        site: dict[str, Any] = {**QUICK, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
-        async with zhero.Node([add, hourly], workers=0, **site) as node, zhero.Node([], **site) as other:
+        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        async with zhero.Node([add, hourly], workers=0, **options) as node, zhero.Node([], **options) as other:
             await until(lambda: len(node.members()) == len(other.members()) == 2)
             for callers in (1, 2):
                 await node.stop_task("hourly")
@@ -358,22 +358,22 @@ def test_only_one_concurrent_enqueue_restarts_a_periodic_task(tmp_path: Path) ->
                 _, first, *rest = await asyncio.gather(*enqueues, return_exceptions=True)
                 assert isinstance(first, zhero.Job), first
                 assert (await node.job(first.id)).name == "hourly"
-                assert all(isinstance(it, zhero.AlreadyQueued) for it in rest), rest
+                assert all(isinstance(item, zhero.AlreadyQueued) for item in rest), rest
 
     asyncio.run(main())
 
 
 def test_pending_enqueues_complete_when_the_node_stops(tmp_path: Path) -> None:
     async def main() -> None:
-        site: dict[str, Any] = {**QUICK, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
-        async with zhero.Node([], **site) as other:
-            node = zhero.Node([add], workers=0, **{**site, "drain_timeout": 0})
+        options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
+        async with zhero.Node([], **options) as other:
+            node = zhero.Node([add], workers=0, **{**options, "drain_timeout": 0})
             async with node:
                 await until(lambda: len(node.members()) == len(other.members()) == 2)
                 calls = [asyncio.create_task(add.on(node).enqueue(n)) for n in range(5)]
                 await asyncio.sleep(0)
-            ends = await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 10)
-            assert all(isinstance(it, (zhero.Job, zhero.NotRunning)) for it in ends), ends
+            results = await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 10)
+            assert all(isinstance(item, (zhero.Job, zhero.NotRunning)) for item in results), results
 
     asyncio.run(main())
 
@@ -406,7 +406,7 @@ def test_node_accepts_a_single_task_and_rejects_non_tasks() -> None:
 
 def test_actions_run_through_the_run_action_task() -> None:
     async def main() -> None:
-        async with zhero.Node([], **QUICK) as node:
+        async with zhero.Node([], **NODE_OPTIONS) as node:
 
             @node.action
             def greet(name: str) -> str:
@@ -421,7 +421,7 @@ def test_actions_run_through_the_run_action_task() -> None:
 
 
 def test_synchronous_code_starts_enqueues_and_stops() -> None:
-    node = zhero.Node([add], **QUICK)
+    node = zhero.Node([add], **NODE_OPTIONS)
     node.start()
     try:
         jobs = [add.enqueue_soon(number) for number in range(50)]
@@ -464,7 +464,7 @@ def test_set_tasks_is_atomic() -> None:
         return a - b
 
     async def main() -> None:
-        async with zhero.Node([add], **QUICK) as node:
+        async with zhero.Node([add], **NODE_OPTIONS) as node:
             with pytest.raises(zhero.TaskDuplicate, match="add"):
                 node.set_tasks([subtract, add])
             assert await (await node.enqueue("add", {"a": 5})).result(10) == 6
@@ -482,7 +482,7 @@ def test_result_sync_timeout_leaves_the_job_running() -> None:
         assert release.wait(20)
         return "held"
 
-    node = zhero.Node([hold], **QUICK)
+    node = zhero.Node([hold], **NODE_OPTIONS)
     node.start()
     try:
         job = hold.enqueue_soon()
@@ -510,7 +510,7 @@ def test_repeated_starts_and_stops_leak_nothing() -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(200):
-            async with zhero.Node([add, whoami], workers=2, **QUICK):
+            async with zhero.Node([add, whoami], workers=2, **NODE_OPTIONS):
                 await (await add.enqueue(1)).result(10)
         assert len(os.listdir("/proc/self/fd")) <= before + 5
         assert len(asyncio.all_tasks()) == 1

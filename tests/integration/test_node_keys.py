@@ -24,7 +24,7 @@ from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import NotReached
 
 CLUSTER = "identity-test"
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 NAMES = ("one", "two", "three", "client", "impostor")
 
 
@@ -42,12 +42,12 @@ def keys(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def own(keys: Path, name: str) -> dict[str, Any]:
+def key_settings(keys: Path, name: str) -> dict[str, Any]:
     return {"key_file": keys / name, "allow": [str(keys / "allow")]}
 
 
-def node(keys: Path, name: str, **given: Any) -> zhero.Node:
-    return zhero.Node([double], name=name, cluster=CLUSTER, profile="fast", **own(keys, name), **given)
+def node(keys: Path, name: str, **overrides: Any) -> zhero.Node:
+    return zhero.Node([double], name=name, cluster=CLUSTER, profile="fast", **key_settings(keys, name), **overrides)
 
 
 def ring(keys: Path, name: str) -> Keyring:
@@ -55,26 +55,26 @@ def ring(keys: Path, name: str) -> Keyring:
     return read_identity(keys / name, (str(keys / "allow"),)).keyring()
 
 
-def go(work: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(work, 3 * PATIENCE_S))
+def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
 
 
-async def until(holds: Callable[[], Any]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not holds():
+async def until(condition: Callable[[], Any]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
             await asyncio.sleep(0.02)
 
 
-async def counted(it: zhero.Node, why: str) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not (await it.stats()).dropped.get(why):
+async def wait_for_drop(target: zhero.Node, reason: str) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not (await target.stats()).dropped.get(reason):
             await asyncio.sleep(0.05)
 
 
-async def member(it: zhero.Node, name: str) -> MemberInfo:
-    answer = await it.ask(GetStatus())
+async def member(target: zhero.Node, name: str) -> MemberInfo:
+    answer = await target.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
-    return next(found.member for found in answer.members if found.member.name == name)
+    return next(status.member for status in answer.members if status.member.name == name)
 
 
 def test_allowed_nodes_and_clients_work_together(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -86,11 +86,11 @@ def test_allowed_nodes_and_clients_work_together(keys: Path, capsys: pytest.Capt
             async with node(keys, "three", join=[seed]) as three:
                 await until(lambda: len(three.members()) == 3)
                 for number in range(50):
-                    assert await (await double.on(one).enqueue(number=number)).result(PATIENCE_S) == 2 * number
+                    assert await (await double.on(one).enqueue(number=number)).result(TIMEOUT_S) == 2 * number
                 for join in (None, [seed]):
-                    async with zhero.Client(CLUSTER, join, PATIENCE_S, **own(keys, "client")) as client:
-                        assert await (await client.enqueue("double", {"number": 4})).result(PATIENCE_S) == 8
-                words = [
+                    async with zhero.Client(CLUSTER, join, TIMEOUT_S, **key_settings(keys, "client")) as client:
+                        assert await (await client.enqueue("double", {"number": 4})).result(TIMEOUT_S) == 8
+                arguments = [
                     "members",
                     "--cluster",
                     CLUSTER,
@@ -99,28 +99,28 @@ def test_allowed_nodes_and_clients_work_together(keys: Path, capsys: pytest.Capt
                     "--allow",
                     str(keys / "allow"),
                 ]
-                assert await asyncio.to_thread(main, words) == 0
+                assert await asyncio.to_thread(main, arguments) == 0
                 assert "three" in capsys.readouterr().out
-                assert not {why for why in (await one.stats()).dropped if "name" in why}
+                assert not {reason for reason in (await one.stats()).dropped if "name" in reason}
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_key_missing_from_allow_list_is_denied(keys: Path) -> None:
     async def work() -> None:
         public = (keys / "outsider").read_text().split("allow`: ")[1].split()[0]
-        stranger: dict[str, Any] = {"key_file": keys / "outsider", "allow": [str(keys / "allow"), public]}
+        outsider: dict[str, Any] = {"key_file": keys / "outsider", "allow": [str(keys / "allow"), public]}
         async with node(keys, "one") as one:
             seed = (await member(one, "one")).endpoint
             with pytest.raises(NotReached):
-                async with zhero.Client(CLUSTER, [seed], PATIENCE_S, **stranger):
+                async with zhero.Client(CLUSTER, [seed], TIMEOUT_S, **outsider):
                     pass
-            await counted(one, "denied: wrong secret")
+            await wait_for_drop(one, "denied: wrong secret")
             with pytest.raises(NotReached):
-                async with zhero.Client(CLUSTER, [seed], PATIENCE_S, secret="a passphrase of another kind"):
+                async with zhero.Client(CLUSTER, [seed], TIMEOUT_S, secret="a passphrase of another kind"):
                     pass
 
-    go(work())
+    run_with_timeout(work())
 
 
 def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
@@ -130,25 +130,25 @@ def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
         async with node(keys, "one") as one, node(keys, "two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             target, victim = await member(one, "one"), await member(one, "two")
-            mad, tag = ring(keys, "impostor"), wire.cluster_tag(CLUSTER)
-            mine = Incarnation(NodeId(bytes.fromhex(mad.mark) + bytes(6)), 1, 0)
+            impostor, tag = ring(keys, "impostor"), wire.cluster_tag(CLUSTER)
+            own_incarnation = Incarnation(NodeId(bytes.fromhex(impostor.mark) + bytes(6)), 1, 0)
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             try:
-                made = context.socket(zmq.DEALER)
-                mad.configure_client(made, mad.mark_of(target.incarnation.node, ""))
-                made.connect(target.endpoint)
-                made.send(wire.encode(Frame(victim.incarnation, target.incarnation, [Hello()]), tag))
-                await counted(one, "denied: another's name")
-                assert not made.poll(100)
-                made.send(wire.encode(Frame(mine, None, [Hello()]), tag))
-                assert await asyncio.to_thread(made.poll, PATIENCE_S * 1000)
+                dealer = context.socket(zmq.DEALER)
+                impostor.configure_client(dealer, impostor.mark_of(target.incarnation.node, ""))
+                dealer.connect(target.endpoint)
+                dealer.send(wire.encode(Frame(victim.incarnation, target.incarnation, [Hello()]), tag))
+                await wait_for_drop(one, "denied: another's name")
+                assert not dealer.poll(100)
+                dealer.send(wire.encode(Frame(own_incarnation, None, [Hello()]), tag))
+                assert await asyncio.to_thread(dealer.poll, TIMEOUT_S * 1000)
             finally:
                 context.destroy(0)
 
-    go(work())
+    run_with_timeout(work())
 
 
-LIAR = """
+FORGER = """
 import asyncio, dataclasses, sys, zhero
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
@@ -181,13 +181,13 @@ def test_heartbeat_with_forged_sender_is_dropped(keys: Path) -> None:
     async def work() -> None:
         async with node(keys, "one") as one, node(keys, "two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            said = {"ZHERO_KEY_FILE": str(keys / "impostor"), "ZHERO_ALLOW": str(keys / "allow")}
-            with subprocess.Popen([sys.executable, "-c", LIAR], env={**os.environ, **said}) as child:
+            variables = {"ZHERO_KEY_FILE": str(keys / "impostor"), "ZHERO_ALLOW": str(keys / "allow")}
+            with subprocess.Popen([sys.executable, "-c", FORGER], env={**os.environ, **variables}) as child:
                 try:
-                    await counted(one, "denied: another's name")
-                    await counted(two, "denied: another's name")
-                    assert [it.standing for it in one.members() if it.name == "two"] == ["alive"]
+                    await wait_for_drop(one, "denied: another's name")
+                    await wait_for_drop(two, "denied: another's name")
+                    assert [listed.standing for listed in one.members() if listed.name == "two"] == ["alive"]
                 finally:
                     child.kill()
 
-    go(work())
+    run_with_timeout(work())

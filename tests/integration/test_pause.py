@@ -65,25 +65,25 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
         await client.pause("send", {"customer": 7})
         assert await client.resume("send", {"customer": 7})
 
-    def zhero_does(*words: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "zhero", *words, "--cluster", CLUSTER]
+    def run_cli(*arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "zhero", *arguments, "--cluster", CLUSTER]
         return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
-    done = await asyncio.to_thread(zhero_does, "pause", "send", "-p", "text=7", "--for", "1h")
+    done = await asyncio.to_thread(run_cli, "pause", "send", "-p", "text=7", "--for", "1h")
     assert done.returncode == 0, done.stderr
     assert await paused(node) == ["send (text='7')"]  # parsed as a string, following the task's annotation
-    status = await asyncio.to_thread(zhero_does, "status")
+    status = await asyncio.to_thread(run_cli, "status")
     assert status.stdout.startswith(f"cluster {CLUSTER}: PAUSED send (text='7') until 20")
-    done = await asyncio.to_thread(zhero_does, "pause", "send", "-p", "custome=7")
+    done = await asyncio.to_thread(run_cli, "pause", "send", "-p", "custome=7")
     assert (done.returncode, "did you mean 'customer'" in done.stderr) == (2, True)
-    done = await asyncio.to_thread(zhero_does, "resume", "send", "-p", "text=7")
+    done = await asyncio.to_thread(run_cli, "resume", "send", "-p", "text=7")
     assert done.returncode == 0, done.stderr
-    done = await asyncio.to_thread(zhero_does, "resume", "send")
+    done = await asyncio.to_thread(run_cli, "resume", "send")
     assert (done.returncode, "no such pause" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(
-    ("name", "where", "until", "error", "why"),
+    ("name", "where", "until", "error", "message"),
     [
         ("sned", None, None, TaskNotFound, "sned"),
         ("send", {"customr": 7}, None, ParamsInvalid, "did you mean 'customer'"),
@@ -96,8 +96,8 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
     ],
 )
 async def test_invalid_pause_is_refused_with_a_reason(
-    node: zhero.Node, name: str, where: dict[str, Any] | None, until: Any, error: type[Exception], why: str
+    node: zhero.Node, name: str, where: dict[str, Any] | None, until: Any, error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=why):
+    with pytest.raises(error, match=message):
         await node.pause(name, where, until=until)
     assert await paused(node) == []

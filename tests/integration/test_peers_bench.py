@@ -24,9 +24,9 @@ from bench.peers.systems import SYSTEMS
 from bench.peers.tables import Results, as_json, format_results, measures
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 100.0
+TIMEOUT_S = 100.0
 DEAD, ALIVE = 11, 12
-DEAD_ONES = frozenset({DEAD})
+KILLED_PIDS = frozenset({DEAD})
 
 
 # --- parsing ----------------------------------------------------------------------------------------------------------
@@ -34,9 +34,9 @@ DEAD_ONES = frozenset({DEAD})
 
 def test_parsing_marks_ignores_incomplete_last_mark() -> None:
     written = MARK.pack(7, DEAD, 1.5) + MARK.pack(-8, DEAD, 2.5)
-    whole = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
-    assert parse_marks(written) == whole
-    assert parse_marks(written + MARK.pack(9, DEAD, 3.5)[:-1]) == whole
+    complete = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
+    assert parse_marks(written) == complete
+    assert parse_marks(written + MARK.pack(9, DEAD, 3.5)[:-1]) == complete
 
 
 def test_used_memory_is_parsed_from_redis_info() -> None:
@@ -72,37 +72,41 @@ def test_interrupted_job_is_stranded_until_it_restarts() -> None:
         (2, ALIVE, 1.9, False),
         (2, ALIVE, 2.2, True),
     )
-    assert analyze_kill(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=0, again=1, stranded=1, stranded_s=0.25)
+    assert analyze_kill(found, 3, 2.0, KILLED_PIDS) == Outcome(
+        3, running=1, lost=0, again=1, stranded=1, stranded_s=0.25
+    )
 
 
 def test_job_finishing_long_after_the_others_is_stranded() -> None:
     found = marks((0, ALIVE, 2.1, False), (0, ALIVE, 2.2, True), (1, ALIVE, 62.0, False), (1, ALIVE, 62.1, True))
-    assert analyze_kill(found, 2, 2.0, DEAD_ONES) == Outcome(
+    assert analyze_kill(found, 2, 2.0, KILLED_PIDS) == Outcome(
         2, running=0, lost=0, again=0, stranded=1, stranded_s=pytest.approx(60.1)
     )
 
 
 def test_unfinished_job_is_counted_as_lost_once() -> None:
     found = marks((0, DEAD, 1.9, False), (1, ALIVE, 1.9, False), (1, ALIVE, 2.0, True))
-    assert analyze_kill(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0)
+    assert analyze_kill(found, 3, 2.0, KILLED_PIDS) == Outcome(
+        3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0
+    )
 
 
 # --- missing prerequisites --------------------------------------------------------------------------------------------
 
 
 def test_missing_redis_prints_install_instructions() -> None:
-    ended = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "bench.peers", "--quick"],
         cwd=ROOT,
         env={**os.environ, "PATH": ""},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
-    assert ended.returncode == peers.NOT_HERE
-    assert "not measured: redis-server is not on this machine" in ended.stderr
-    assert "apt-get install redis-server" in ended.stderr
+    assert process.returncode == peers.NOT_HERE
+    assert "not measured: redis-server is not on this machine" in process.stderr
+    assert "apt-get install redis-server" in process.stderr
 
 
 def test_missing_python_version_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -151,21 +155,21 @@ def test_report_compares_by_round_and_with_best_eligible_peer() -> None:
     found = {(measure.name, measure.against): measure for measure in measures(results)}
     assert found[SUSTAINED, "ardiq"].as_json()["ratio"]["median"] == 0.05
     assert found[SUSTAINED, "Huey"].subject == [10.0]
-    told = as_json(results, Report("question", {}))
-    goals = {goal["question"]: goal for goal in told["goals"]}
+    report = as_json(results, Report("question", {}))
+    goals = {goal["question"]: goal for goal in report["goals"]}
     sustained = goals["sustained, two processes"]
     assert (sustained["best_peer"], sustained["got"]["median"], sustained["verdict"]) == ("ardiq", 20.0, "reached")
     start = goals["enqueue to start, alone, p50"]
     assert (start["best_peer"], start["got"]["median"], start["verdict"]) == ("Huey", 10.0, "reached")
-    assert json.loads(json.dumps(told)) == told
+    assert json.loads(json.dumps(report)) == report
 
 
 def test_text_report_shows_guarantees_rates_and_kills() -> None:
-    said = format_results(results_of_two(), Report("question", {}))
-    assert "Redis runs without persistence" in said
-    assert "50,000..100,000" in said
-    assert "over 5" in said
-    assert "MISSED" not in said
+    output = format_results(results_of_two(), Report("question", {}))
+    assert "Redis runs without persistence" in output
+    assert "50,000..100,000" in output
+    assert "over 5" in output
+    assert "MISSED" not in output
 
 
 # --- running zhero ----------------------------------------------------------------------------------------------------
@@ -186,16 +190,16 @@ def test_closed_deployment_leaves_no_processes(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
 
     async def main() -> list[int]:
-        async with stage.Deployment(SYSTEMS[0], sys.executable, tmp_path) as it:
-            await it.start_producer()
-            await it.start_worker()
-            assert it.producer is not None
+        async with stage.Deployment(SYSTEMS[0], sys.executable, tmp_path) as deployment:
+            await deployment.start_producer()
+            await deployment.start_worker()
+            assert deployment.producer is not None
             with pytest.raises(BenchmarkError, match="unknown command"):
-                await it.send_command("dance")
-            return [it.producer.pid, it.workers[0].pid]
+                await deployment.send_command("dance")
+            return [deployment.producer.pid, deployment.workers[0].pid]
 
     processes = asyncio.run(main())
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while any(stage.session_of(process) for process in processes) and time.monotonic() < until:
         time.sleep(0.01)
     assert not any(stage.session_of(process) for process in processes)

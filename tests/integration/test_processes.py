@@ -24,7 +24,7 @@ from zhero.runtime.execution.handlers import Backoff, Handler, TaskSource
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 MODULE = """
 import asyncio, os, re, signal, subprocess, sys, time
@@ -161,17 +161,17 @@ def module(tmp_path: Path) -> Path:
     return file
 
 
-class Stage:
+class Harness:
     """An executor whose tasks are the functions of a file, and a record of its reports. Use it with `async with`."""
 
     def __init__(self, file: Path, *, workers: int = 2, timeout_ms: int | None = None, retries: int = 0) -> None:
-        self.ended: dict[int, RunReport] = {}
+        self.finished_jobs: dict[int, RunReport] = {}
         self.started: list[int] = []
         self._handlers: dict[str, Handler] = {}
         self._file = file
         self._timeout_ms = timeout_ms
         self._retries = retries
-        self._made = 0
+        self._run_count = 0
         self.executor = Executor(
             workers,
             self._handlers,
@@ -184,11 +184,11 @@ class Stage:
     def _take(self) -> None:
         self.started += self.executor.take_started()
         for finished in self.executor.take_finished():
-            assert finished.job not in self.ended, "reported twice"
-            self.ended[finished.job] = finished
+            assert finished.job not in self.finished_jobs, "reported twice"
+            self.finished_jobs[finished.job] = finished
 
     def submit(self, attribute: str, source: TaskSource | None = None, **params: Any) -> JobId:
-        self._made += 1
+        self._run_count += 1
         source = source or TaskSource(None, str(self._file), attribute, attribute)
         backoff = Backoff(first_ms=100, jitter=0)
 
@@ -198,16 +198,16 @@ class Stage:
         self._handlers[source.name] = Handler(
             source.name, "process", never, self._timeout_ms, self._retries, backoff, source
         )
-        run = Run(JobId(2**100 + self._made), Header(source.name), encode(params, "params"), 2, 1, 7, 5, 9)
+        run = Run(JobId(2**100 + self._run_count), Header(source.name), encode(params, "params"), 2, 1, 7, 5, 9)
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: JobId) -> RunReport:
-        await until(lambda: job in self.ended)
-        return self.ended[job]
+    async def wait_finished(self, job: JobId) -> RunReport:
+        await until(lambda: job in self.finished_jobs)
+        return self.finished_jobs[job]
 
     async def run(self, attribute: str, source: TaskSource | None = None, **params: Any) -> RunReport:
-        return await self.end_of(self.submit(attribute, source, **params))
+        return await self.wait_finished(self.submit(attribute, source, **params))
 
     async def result(self, attribute: str, source: TaskSource | None = None, **params: Any) -> Any:
         finished = await self.run(attribute, source, **params)
@@ -223,7 +223,7 @@ class Stage:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.005)
 
@@ -242,17 +242,17 @@ def is_gone(pid: int) -> bool:
 
 def children() -> list[str]:
     """Return the ids of this process's unreaped children, or nothing if the system does not list them."""
-    return sorted(pid for it in Path("/proc/self/task").glob("*/children") for pid in it.read_text().split())
+    return sorted(pid for item in Path("/proc/self/task").glob("*/children") for pid in item.read_text().split())
 
 
 def test_function_runs_in_a_reused_child_process(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module) as stage:
-            first, second = await stage.result("pid"), await stage.result("pid")
+        async with Harness(module) as harness:
+            first, second = await harness.result("pid"), await harness.result("pid")
             assert first == second != os.getpid()
-            assert await stage.result("echo", a=(1, 2), b={"x": b"y"}) == {"a": (1, 2), "b": {"x": b"y"}}
-            assert await stage.result("echo_later", a=1) == {"a": 1}
-            assert await stage.result("echo", a="x" * 900_000) == {"a": "x" * 900_000}
+            assert await harness.result("echo", a=(1, 2), b={"x": b"y"}) == {"a": (1, 2), "b": {"x": b"y"}}
+            assert await harness.result("echo_later", a=1) == {"a": 1}
+            assert await harness.result("echo", a="x" * 900_000) == {"a": "x" * 900_000}
 
     asyncio.run(scenario())
 
@@ -267,9 +267,9 @@ def test_job_is_snoozed_when_its_release_is_deleted(
     file = module if deleted == "task" else interpreter
 
     async def scenario() -> None:
-        async with Stage(module) as stage:
+        async with Harness(module) as harness:
             file.unlink()
-            assert [(await stage.run("pid")).disposition for _ in range(2)] == [Disposition.SNOOZE] * 2
+            assert [(await harness.run("pid")).disposition for _ in range(2)] == [Disposition.SNOOZE] * 2
 
     asyncio.run(scenario())
     assert caplog.text.count(f"{file} has been deleted") == 1
@@ -277,9 +277,9 @@ def test_job_is_snoozed_when_its_release_is_deleted(
 
 def test_current_works_in_a_child_process(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module) as stage:
-            job = stage.submit("about")
-            seen = decode((await stage.end_of(job)).outcome.result)
+        async with Harness(module) as harness:
+            job = harness.submit("about")
+            seen = decode((await harness.wait_finished(job)).outcome.result)
             assert seen == [format_job_id(job), "about", None, (7, 2), 1, 9, 5]
 
     asyncio.run(scenario())
@@ -295,8 +295,8 @@ def test_child_inherits_directory_sys_path_and_environment(
 
     async def scenario() -> None:
         source = TaskSource("jobs_of_a_test", None, "surroundings", "surroundings")
-        async with Stage(module) as stage:
-            directory, path, python_path, name = await stage.result("surroundings", source)
+        async with Harness(module) as harness:
+            directory, path, python_path, name = await harness.result("surroundings", source)
             assert directory == str(tmp_path / "elsewhere")
             assert path == sys.path
             assert (python_path, name) == ("as it was", "jobs_of_a_test")
@@ -306,10 +306,10 @@ def test_child_inherits_directory_sys_path_and_environment(
 
 def test_child_calls_task_objects_and_classes(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=1) as stage:
+        async with Harness(module, workers=1) as harness:
             for attribute in ("bound_elsewhere", "Task", "Outer.Inner", "name_that_was_rebound"):
                 source = TaskSource(None, str(module), attribute, "renamed")
-                assert await stage.result("", source, x=1) == ["called", {"x": 1}, None]
+                assert await harness.result("", source, x=1) == ["called", {"x": 1}, None]
 
     asyncio.run(scenario())
 
@@ -319,10 +319,10 @@ def test_task_that_child_cannot_import_fails_with_reason(module: Path, tmp_path:
     broken.write_text("import nothing_of_that_name\n")
 
     async def scenario() -> None:
-        async with Stage(module, workers=1, retries=5) as stage:
-            missing = await stage.run("no.such.thing")
-            unimportable = await stage.run("", TaskSource("broken", str(broken), "it", "it"))
-            nowhere = await stage.run("", TaskSource("__main__", None, "it", "it"))
+        async with Harness(module, workers=1, retries=5) as harness:
+            missing = await harness.run("no.such.thing")
+            unimportable = await harness.run("", TaskSource("broken", str(broken), "it", "it"))
+            nowhere = await harness.run("", TaskSource("__main__", None, "it", "it"))
             assert (missing.disposition, nowhere.disposition) == (Disposition.DEAD, Disposition.DEAD)
             assert missing.outcome.failure is not None
             assert missing.outcome.failure.kind == "TaskNotFound"
@@ -330,7 +330,7 @@ def test_task_that_child_cannot_import_fails_with_reason(module: Path, tmp_path:
             assert "nothing_of_that_name" in unimportable.outcome.failure.traceback
             assert nowhere.outcome.failure is not None
             assert "move it to a module" in nowhere.outcome.failure.message
-            assert await stage.result("echo") == {}
+            assert await harness.result("echo") == {}
 
     asyncio.run(scenario())
 
@@ -344,29 +344,29 @@ def test_main_module_is_imported_without_running_it(tmp_path: Path) -> None:
     )
 
     async def scenario() -> None:
-        async with Stage(main) as stage:
-            assert await stage.result("it", TaskSource("__main__", str(main), "it", "it")) == ["__mp_main__", 1]
+        async with Harness(main) as harness:
+            assert await harness.result("it", TaskSource("__main__", str(main), "it", "it")) == ["__mp_main__", 1]
 
     asyncio.run(scenario())
 
 
 def test_child_is_replaced_after_a_code_reload(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module) as stage:
-            assert await stage.result("echo") == {}
+        async with Harness(module) as harness:
+            assert await harness.result("echo") == {}
             module.write_text("def echo():\n    return 'new code'\n")
-            stage.executor.restart_children()
-            assert await stage.result("echo") == "new code"
+            harness.executor.restart_children()
+            assert await harness.result("echo") == "new code"
 
     asyncio.run(scenario())
 
 
 def test_exceptions_in_a_child_are_reported(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=1, retries=1) as stage:
+        async with Harness(module, workers=1, retries=1) as harness:
             names = ("fails", "retries", "snoozes", "discards", "exits_kindly", "unsendable", "large")
-            ended = {name: await stage.run(name) for name in names}
-            assert [(it.disposition, it.delay_ms) for it in ended.values()] == [
+            ended = {name: await harness.run(name) for name in names}
+            assert [(item.disposition, item.delay_ms) for item in ended.values()] == [
                 (Disposition.RETRY, 100),
                 (Disposition.RETRY, 2000),
                 (Disposition.SNOOZE, 3000),
@@ -390,17 +390,17 @@ def test_exceptions_in_a_child_are_reported(module: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("function", "told"), [("exits", "exit code 3"), ("segfaults", "SIGSEGV"), ("hangs_up", "exit code 1")]
+    ("function", "expected_message"), [("exits", "exit code 3"), ("segfaults", "SIGSEGV"), ("hangs_up", "exit code 1")]
 )
-def test_crashed_child_fails_only_its_own_job(module: Path, function: str, told: str) -> None:
+def test_crashed_child_fails_only_its_own_job(module: Path, function: str, expected_message: str) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=2, retries=1) as stage:
-            before = await stage.result("pid")
-            finished = await stage.run(function)
+        async with Harness(module, workers=2, retries=1) as harness:
+            before = await harness.result("pid")
+            finished = await harness.run(function)
             assert (finished.disposition, finished.outcome.status) == (Disposition.RETRY, Status.CRASHED)
             assert finished.outcome.failure is not None
-            assert told in finished.outcome.failure.message
-            assert await stage.result("pid") != before
+            assert expected_message in finished.outcome.failure.message
+            assert await harness.result("pid") != before
             assert is_gone(before)
 
     asyncio.run(scenario())
@@ -408,8 +408,8 @@ def test_crashed_child_fails_only_its_own_job(module: Path, function: str, told:
 
 def test_crash_is_detected_although_forked_process_lives_on(module: Path, tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=1) as stage:
-            finished = await stage.run("dies_before_what_it_forked", file=str(tmp_path / "end"))
+        async with Harness(module, workers=1) as harness:
+            finished = await harness.run("dies_before_what_it_forked", file=str(tmp_path / "end"))
             assert finished.outcome.status is Status.CRASHED
 
     try:
@@ -420,14 +420,14 @@ def test_crash_is_detected_although_forked_process_lives_on(module: Path, tmp_pa
 
 def test_dead_idle_child_is_replaced(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=1) as stage:
-            before = await stage.result("pid")
+        async with Harness(module, workers=1) as harness:
+            before = await harness.result("pid")
             os.kill(before, signal.SIGKILL)
             await until(lambda: is_gone(before))
             # If the pool has not yet noticed that the child died, the next job goes to it and crashes.
-            finished = await stage.run("pid")
+            finished = await harness.run("pid")
             assert finished.outcome.status in (Status.SUCCEEDED, Status.CRASHED)
-            assert await stage.result("pid") != before
+            assert await harness.result("pid") != before
 
     asyncio.run(scenario())
 
@@ -441,18 +441,18 @@ async def pid_in(file: Path) -> int:
 def test_stopped_job_is_killed_with_its_subprocesses(module: Path, tmp_path: Path, how: str) -> None:
     async def scenario() -> None:
         pids: list[int] = []
-        async with Stage(module, workers=2, timeout_ms=6000 if how == "timeout" else None) as stage:
+        async with Harness(module, workers=2, timeout_ms=6000 if how == "timeout" else None) as harness:
             # so that child startup does not count towards the timeout
-            await asyncio.gather(stage.run("pid"), stage.run("pid"))
+            await asyncio.gather(harness.run("pid"), harness.run("pid"))
             files = tmp_path / "one", tmp_path / "two"
-            jobs = [stage.submit("sleeps", file=str(files[0])), stage.submit("starts_another", file=str(files[1]))]
+            jobs = [harness.submit("sleeps", file=str(files[0])), harness.submit("starts_another", file=str(files[1]))]
             pids += [await pid_in(file) for file in files]
             if how == "cancel":
-                assert all(stage.executor.cancel(job) for job in jobs)
+                assert all(harness.executor.cancel(job) for job in jobs)
             if how != "close":
                 expected = Status.TIMED_OUT if how == "timeout" else Status.CANCELLED
-                assert [(await stage.end_of(job)).outcome.status for job in jobs] == [expected] * 2
-                assert (await stage.run("pid")).disposition is Disposition.DONE
+                assert [(await harness.wait_finished(job)).outcome.status for job in jobs] == [expected] * 2
+                assert (await harness.run("pid")).disposition is Disposition.DONE
         await until(lambda: all(is_gone(pid) for pid in pids))
 
     asyncio.run(scenario())
@@ -469,18 +469,18 @@ def test_job_stopped_during_child_startup_leaves_no_process(
     def slow_popen(*args: Any, **options: Any) -> subprocess.Popen[bytes]:
         process: subprocess.Popen[bytes] = popen(*args, **options)
         begun.set()
-        assert may_go_on.wait(PATIENCE_S)
+        assert may_go_on.wait(TIMEOUT_S)
         return process
 
     monkeypatch.setattr(subprocess, "Popen", slow_popen)
 
     async def scenario() -> None:
-        async with Stage(module, workers=2) as stage:
-            job = stage.submit("pid")
+        async with Harness(module, workers=2) as harness:
+            job = harness.submit("pid")
             await until(begun.is_set)
             if then == "cancel":
-                assert stage.executor.cancel(job)
-                assert (await stage.end_of(job)).disposition is Disposition.CANCELLED
+                assert harness.executor.cancel(job)
+                assert (await harness.wait_finished(job)).disposition is Disposition.CANCELLED
                 assert children() != before or not Path("/proc").exists()
                 may_go_on.set()
                 await until(lambda: children() == before)
@@ -491,9 +491,9 @@ def test_job_stopped_during_child_startup_leaves_no_process(
 
 def test_no_more_children_than_slots_are_started(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=2) as stage:
-            jobs = [stage.submit("pid") for _ in range(20)]
-            pids = {decode((await stage.end_of(job)).outcome.result) for job in jobs}
+        async with Harness(module, workers=2) as harness:
+            jobs = [harness.submit("pid") for _ in range(20)]
+            pids = {decode((await harness.wait_finished(job)).outcome.result) for job in jobs}
             assert len(pids) <= 2
 
     asyncio.run(scenario())
@@ -501,17 +501,17 @@ def test_no_more_children_than_slots_are_started(module: Path) -> None:
 
 def test_child_ignores_node_signals_but_its_subprocesses_do_not(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module) as stage:
-            assert await stage.result("interrupts_itself") == "still here"
-            assert await stage.result("signals_of_a_child") == "True"
+        async with Harness(module) as harness:
+            assert await harness.result("interrupts_itself") == "still here"
+            assert await harness.result("signals_of_a_child") == "True"
 
     asyncio.run(scenario())
 
 
 def test_repeated_pools_leak_no_threads_or_descriptors(module: Path) -> None:
     async def scenario() -> None:
-        async with Stage(module, workers=1) as stage:
-            assert (await stage.run("pid")).disposition is Disposition.DONE
+        async with Harness(module, workers=1) as harness:
+            assert (await harness.run("pid")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     listed = Path("/proc/self/fd")
@@ -565,7 +565,7 @@ def test_children_exit_when_the_node_is_killed(parent: subprocess.Popen[bytes], 
         assert not any(is_gone(pid) for pid in pids)
         parent.kill()
         parent.wait()
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not all(is_gone(pid) for pid in pids):
             assert time.monotonic() < deadline, "children outlive the node"
             time.sleep(0.01)

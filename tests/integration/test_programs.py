@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-PATIENCE_S = 100.0
+TIMEOUT_S = 100.0
 
 TASK = """
 import asyncio, multiprocessing, os, sys
@@ -42,7 +42,7 @@ def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
         env={**os.environ, "ZHERO_RUNTIME_DIR": str(folder / "run")},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
     )
 
 

@@ -14,8 +14,8 @@ import pytest
 import zhero
 
 pytestmark = pytest.mark.anyio
-PATIENCE_S = 30.0
-go_on = threading.Event()
+TIMEOUT_S = 30.0
+proceed = threading.Event()
 
 
 @pytest.fixture
@@ -25,18 +25,18 @@ def anyio_backend() -> str:
 
 @pytest.fixture(autouse=True)
 def wait() -> None:
-    go_on.clear()
+    proceed.clear()
 
 
 def wait_for_the_test() -> None:
-    go_on.wait(PATIENCE_S)
+    proceed.wait(TIMEOUT_S)
 
 
 @zhero.task
 async def on_the_loop(pages: int) -> None:
     for page in range(pages + 1):
         zhero.current().progress(page, pages, f"page {page}")
-    while not go_on.is_set():
+    while not proceed.is_set():
         await asyncio.sleep(0.01)
 
 
@@ -53,7 +53,7 @@ def in_a_thread(pages: int) -> None:
 def in_a_child(pages: int) -> str:
     for page in range(pages + 1):
         zhero.current().progress(page, pages, f"page {page}")
-    time.sleep(PATIENCE_S)  # the test cancels the job before this returns
+    time.sleep(TIMEOUT_S)  # the test cancels the job before this returns
     return "too late"
 
 
@@ -67,7 +67,7 @@ def quickly_in_a_child(pages: int) -> int:
 @zhero.task(sensitive=["token"])
 async def secretly(token: str) -> None:
     zhero.current().progress(1, text=f"with {token}")
-    while not go_on.is_set():
+    while not proceed.is_set():
         await asyncio.sleep(0.01)
 
 
@@ -76,12 +76,12 @@ async def wrongly(done: object) -> None:
     zhero.current().progress(done)  # type: ignore[arg-type]
 
 
-async def seen(job: zhero.Job[Any], is_so: Callable[[zhero.Progress], bool]) -> zhero.Progress:
+async def wait_for_progress(job: zhero.Job[Any], predicate: Callable[[zhero.Progress], bool]) -> zhero.Progress:
     """Wait until the reported progress of `job` satisfies `predicate`, and return it."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             found = (await job.view()).progress
-            if found is not None and is_so(found):
+            if found is not None and predicate(found):
                 return found
             await asyncio.sleep(0.02)
 
@@ -90,46 +90,46 @@ async def seen(job: zhero.Job[Any], is_so: Callable[[zhero.Progress], bool]) -> 
 async def test_progress_is_visible_while_the_job_runs(task: zhero.Task) -> None:
     async with zhero.Node([on_the_loop, in_a_thread, in_a_child], cluster="progress") as node:
         job = await node.enqueue(task, {"pages": 200})
-        assert await seen(job, lambda it: it.done == 200) == zhero.Progress(200, 200, "page 200")
+        assert await wait_for_progress(job, lambda item: item.done == 200) == zhero.Progress(200, 200, "page 200")
         (listed,) = (await node.all_jobs()).values()
         assert listed.to_dict()["progress"] == {"done": 200, "total": 200, "text": "page 200"}
-        go_on.set()
+        proceed.set()
         if task is in_a_child:
             assert await job.cancel()
         else:
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
 
 
 async def test_progress_is_visible_from_another_node() -> None:
-    async with zhero.Node([], cluster="progress", workers=0) as home, zhero.Node([on_the_loop], cluster="progress"):
-        async with asyncio.timeout(PATIENCE_S):
-            while "on_the_loop" not in {name for it in (await home.status()).members for name in it.tasks}:
+    async with zhero.Node([], cluster="progress", workers=0) as primary, zhero.Node([on_the_loop], cluster="progress"):
+        async with asyncio.timeout(TIMEOUT_S):
+            while "on_the_loop" not in {name for item in (await primary.status()).members for name in item.tasks}:
                 await asyncio.sleep(0.02)
-        job = await home.enqueue("on_the_loop", {"pages": 3})
-        assert (await seen(job, lambda it: it.done == 3)).text == "page 3"
-        go_on.set()
-        await job.result(PATIENCE_S)
+        job = await primary.enqueue("on_the_loop", {"pages": 3})
+        assert (await wait_for_progress(job, lambda item: item.done == 3)).text == "page 3"
+        proceed.set()
+        await job.result(TIMEOUT_S)
 
 
 async def test_many_progress_updates_from_child_process_do_not_lose_result() -> None:
     async with zhero.Node([quickly_in_a_child], cluster="progress", workers=1):
         jobs = [await quickly_in_a_child.enqueue(number) for number in (1, 20_000, 0)]
-        assert [await job.result(PATIENCE_S) for job in jobs] == [1, 20_000, 0]
+        assert [await job.result(TIMEOUT_S) for job in jobs] == [1, 20_000, 0]
 
 
 async def test_sensitive_values_are_redacted_in_progress_text() -> None:
     async with zhero.Node([secretly], cluster="progress"):
         job = await secretly.enqueue("t0p-secret")
-        assert "t0p-secret" not in (await seen(job, lambda it: it.done == 1)).text
-        go_on.set()
-        await job.result(PATIENCE_S)
+        assert "t0p-secret" not in (await wait_for_progress(job, lambda item: item.done == 1)).text
+        proceed.set()
+        await job.result(TIMEOUT_S)
 
 
 @pytest.mark.parametrize("done", [0.5, -1, "40", True, 2**70])
 async def test_invalid_progress_value_raises_a_helpful_error(done: object) -> None:
     async with zhero.Node([wrongly], cluster="progress", workers=1):
         job = await wrongly.enqueue(done)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (found := await job.view()).error is None:
                 await asyncio.sleep(0.01)
         assert "give a whole number, as in progress(40, 200, 'page 40')" in found.error
@@ -140,8 +140,8 @@ async def test_invalid_progress_value_raises_a_helpful_error(done: object) -> No
 async def stepwise(steps: int) -> str:
     for step in range(steps):
         zhero.current().progress(step + 1, steps)
-        go_on.clear()
-        while not go_on.is_set():
+        proceed.clear()
+        while not proceed.is_set():
             await asyncio.sleep(0.01)
     return "done"
 
@@ -149,13 +149,13 @@ async def stepwise(steps: int) -> str:
 async def test_follow_yields_each_update_until_the_job_finishes() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1), zhero.Client("progress") as client:
         job = await client.enqueue("stepwise", {"steps": 3})
-        told: list[int] = []
-        async with asyncio.timeout(PATIENCE_S):
+        reported: list[int] = []
+        async with asyncio.timeout(TIMEOUT_S):
             async for change in job.follow():
                 if change.progress is not None:
-                    told.append(change.progress.done)
-                    go_on.set()
-        assert told == [1, 2, 3]
+                    reported.append(change.progress.done)
+                    proceed.set()
+        assert reported == [1, 2, 3]
         assert await job.result() == "done"
         assert [change async for change in job.follow()] == []
 
@@ -163,11 +163,11 @@ async def test_follow_yields_each_update_until_the_job_finishes() -> None:
 async def test_closing_follow_early_leaks_no_asyncio_task() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1):
         job = await stepwise.enqueue(1)
-        await seen(job, lambda it: it.done == 1)
+        await wait_for_progress(job, lambda item: item.done == 1)
         before = asyncio.all_tasks()
         async with contextlib.aclosing(job.follow()) as changes:
             async for _ in changes:
                 break
         assert asyncio.all_tasks() <= before
-        go_on.set()
-        await job.result(PATIENCE_S)
+        proceed.set()
+        await job.result(TIMEOUT_S)

@@ -187,14 +187,14 @@ def test_fixtures_work_in_a_django_project(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
     (tmp_path / "shop.py").write_text(SHOP.replace("PACKAGE", package))
     (tmp_path / "test_orders.py").write_text(DJANGO)
-    assert "2 passed" in said_of(tmp_path)
+    assert "2 passed" in run_pytest(tmp_path)
 
 
 @pytest.mark.slow
 def test_flask_and_fastapi_use_the_test_node(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
     (tmp_path / "test_applications.py").write_text(APPLICATIONS)
-    assert "5 passed" in said_of(tmp_path)
+    assert "5 passed" in run_pytest(tmp_path)
 
 
 def test_fixtures_load_tasks_from_the_pytest_configuration(tmp_path: Path) -> None:
@@ -208,10 +208,10 @@ def test_fixtures_load_tasks_from_the_pytest_configuration(tmp_path: Path) -> No
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert "4 passed" in said_of(tmp_path)
+    assert "4 passed" in run_pytest(tmp_path)
 
 
-def said_of(folder: Path) -> str:
+def run_pytest(folder: Path) -> str:
     """Run pytest in the folder, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],

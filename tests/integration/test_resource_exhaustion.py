@@ -24,17 +24,17 @@ from zhero.runtime.network.gate import UNAUTHENTICATED_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
 CLUSTER = "strangers-test"
-PATIENCE_S = 30.0
-KNOCKS_COUNT = 5_000
-CALM_COUNT = 200
+TIMEOUT_S = 30.0
+CONNECTION_COUNT = 5_000
+IDLE_DESCRIPTOR_COUNT = 200
 """A generous upper bound on the descriptors of two idle nodes and the test."""
 GROWTH_MAX_BYTES = 128 * 1024 * 1024
 SENT_MAX_BYTES = 64 * 1024 * 1024
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
-POURED_BYTES = 160 * 1024 * 1024
-POUR_S = 100.0
+FLOOD_BYTES = 160 * 1024 * 1024
+FLOOD_TIMEOUT_S = 100.0
 """Time limit for sending `FLOOD_BYTES` in one-byte parts, which is slow on a busy machine."""
-POUR = """
+SEND_PARTS = """
 import sys, zmq
 
 from zhero.cluster.secrets import Keyring, keys_of
@@ -53,14 +53,14 @@ sys.stdin.read()
 """
 """A program that has the secret and sends one message with a given number of parts."""
 SUBSCRIBE = (
-    POUR.split("part = ")[0].replace("DEALER", "XSUB")
+    SEND_PARTS.split("part = ")[0].replace("DEALER", "XSUB")
     + """
 for number in range(count):
     sender.send(b"\\1" + number.to_bytes(4) + bytes(size))
 sys.stdin.read()
 """
 )
-KNOCK = """
+OPEN_CONNECTIONS = """
 import resource, socket, sys, time
 
 host, port, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
@@ -95,23 +95,23 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-def node(name: str, **given: Any) -> zhero.Node:
-    return zhero.Node([double], name=name, cluster=CLUSTER, profile="fast", **given)
+def node(name: str, **overrides: Any) -> zhero.Node:
+    return zhero.Node([double], name=name, cluster=CLUSTER, profile="fast", **overrides)
 
 
-def go(work: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(work, 3 * PATIENCE_S))
+def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
 
 
-async def until(holds: Callable[[], Any]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not holds():
+async def until(condition: Callable[[], Any]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
             await asyncio.sleep(0.02)
 
 
-async def runs(it: zhero.Node, count: int = 20) -> None:
-    jobs = await it.enqueue_many(double, [{"number": number} for number in range(count)])
-    assert [await job.result(PATIENCE_S) for job in jobs] == [2 * number for number in range(count)]
+async def run_jobs(target: zhero.Node, count: int = 20) -> None:
+    jobs = await target.enqueue_many(double, [{"number": number} for number in range(count)])
+    assert [await job.result(TIMEOUT_S) for job in jobs] == [2 * number for number in range(count)]
 
 
 def resident_bytes() -> int:
@@ -121,18 +121,18 @@ def resident_bytes() -> int:
 @contextlib.contextmanager
 def running(program: str, *arguments: str) -> Generator[None]:
     """Run a program in a child process for the duration of the block."""
-    with subprocess.Popen([sys.executable, "-c", program, *arguments], stdin=subprocess.PIPE) as it:
+    with subprocess.Popen([sys.executable, "-c", program, *arguments], stdin=subprocess.PIPE) as process:
         try:
             yield
         finally:
-            it.kill()
+            process.kill()
 
 
-async def places(it: zhero.Node) -> list[tuple[str, int]]:
+async def addresses(target: zhero.Node) -> list[tuple[str, int]]:
     """Return the addresses of the node's inbox and heartbeat socket."""
-    answer = await it.ask(GetStatus())
+    answer = await target.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
-    member = next(found.member for found in answer.members if found.member.name == "one")
+    member = next(status.member for status in answer.members if status.member.name == "one")
     return [parse_endpoint(member.endpoint) or ("", 0), parse_endpoint(member.heartbeat_endpoint) or ("", 0)]
 
 
@@ -142,38 +142,38 @@ def test_connection_flood_uses_few_descriptors_and_spares_members(which: int) ->
     async def work() -> None:
         async with node("one") as one, node("two", workers=0) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            await runs(two)
-            host, port = (await places(one))[which]
+            await run_jobs(two)
+            host, port = (await addresses(one))[which]
             allowed = min(UNAUTHENTICATED_MAX_COUNT, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
-            before, most, grown = resident_bytes(), 0, 0
-            command = [sys.executable, "-c", KNOCK, host, str(port), str(KNOCKS_COUNT)]
-            with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as knocking:
-                assert knocking.stdout is not None
+            before, peak_descriptors, grown = resident_bytes(), 0, 0
+            command = [sys.executable, "-c", OPEN_CONNECTIONS, host, str(port), str(CONNECTION_COUNT)]
+            with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as flooder:
+                assert flooder.stdout is not None
                 try:
-                    knocked = asyncio.ensure_future(asyncio.to_thread(knocking.stdout.readline))
-                    async with asyncio.timeout(PATIENCE_S):
-                        while not (knocked.done() and (await one.stats()).dropped.get("listener paused")):
-                            await runs(two)
-                            most = max(most, len(os.listdir("/proc/self/fd")))
+                    flood_done = asyncio.ensure_future(asyncio.to_thread(flooder.stdout.readline))
+                    async with asyncio.timeout(TIMEOUT_S):
+                        while not (flood_done.done() and (await one.stats()).dropped.get("listener paused")):
+                            await run_jobs(two)
+                            peak_descriptors = max(peak_descriptors, len(os.listdir("/proc/self/fd")))
                             grown = max(grown, resident_bytes() - before)
-                    assert await knocked == "connected\n"
-                    assert most < allowed + BACKLOG + CALM_COUNT
+                    assert await flood_done == "connected\n"
+                    assert peak_descriptors < allowed + BACKLOG + IDLE_DESCRIPTOR_COUNT
                     assert grown < GROWTH_MAX_BYTES
-                    assert [it.standing for it in (*one.members(), *two.members())] == ["alive"] * 4
+                    assert [member.standing for member in (*one.members(), *two.members())] == ["alive"] * 4
                 finally:
-                    knocking.kill()
+                    flooder.kill()
             async with node("three", workers=0) as three:
                 await until(lambda: len(three.members()) == 3)
-            await until(lambda: len(os.listdir("/proc/self/fd")) < CALM_COUNT)
+            await until(lambda: len(os.listdir("/proc/self/fd")) < IDLE_DESCRIPTOR_COUNT)
 
-    go(work())
+    run_with_timeout(work())
 
 
 @pytest.mark.parametrize("how", ["endless multipart", "endless handshake", "oversize", "slow"])
 def test_unfinished_message_closes_connection(how: str) -> None:
     """After a valid greeting, the peer sends endless parts or commands, a huge frame, or one byte at a time."""
 
-    def insist(place: tuple[str, int]) -> int:
+    def send_until_closed(address: tuple[str, int]) -> int:
         """Keep sending until the node closes the connection, and return the number of bytes sent."""
         part = bytes(200)
         more = {
@@ -182,16 +182,16 @@ def test_unfinished_message_closes_connection(how: str) -> None:
             "oversize": b"\x02" + (2**60).to_bytes(8) + part,
             "slow": b"\0",
         }[how]
-        deadline, sent = time.monotonic() + PATIENCE_S, 0
-        with socket.create_connection(place) as it:
-            it.settimeout(0.05)
-            it.sendall(GREETING if how != "slow" else GREETING[:12])
+        deadline, sent = time.monotonic() + TIMEOUT_S, 0
+        with socket.create_connection(address) as connection:
+            connection.settimeout(0.05)
+            connection.sendall(GREETING if how != "slow" else GREETING[:12])
             while time.monotonic() < deadline:
                 try:
-                    sent += it.send(more)
+                    sent += connection.send(more)
                     if how == "slow":
                         time.sleep(0.05)
-                    if not it.recv(4096):
+                    if not connection.recv(4096):
                         return sent
                 except TimeoutError:
                     continue
@@ -203,20 +203,20 @@ def test_unfinished_message_closes_connection(how: str) -> None:
         async with node("one") as one, node("two", workers=0) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             before = resident_bytes() if sys.platform == "linux" else 0
-            for place in await places(one):
-                telling = asyncio.ensure_future(asyncio.to_thread(insist, place))
-                while not telling.done():
-                    await runs(two)
+            for address in await addresses(one):
+                sending = asyncio.ensure_future(asyncio.to_thread(send_until_closed, address))
+                while not sending.done():
+                    await run_jobs(two)
                     await asyncio.sleep(0.01)
-                assert await telling < SENT_MAX_BYTES
+                assert await sending < SENT_MAX_BYTES
             if sys.platform == "linux":
                 assert resident_bytes() - before < GROWTH_MAX_BYTES
-            async with asyncio.timeout(PATIENCE_S):
-                while not any(why.startswith("denied") for why in (await one.stats()).dropped):
+            async with asyncio.timeout(TIMEOUT_S):
+                while not any(reason.startswith("denied") for reason in (await one.stats()).dropped):
                     await asyncio.sleep(0.05)
             assert len(one.members()) == len(two.members()) == 2
 
-    go(work())
+    run_with_timeout(work())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
@@ -228,21 +228,21 @@ def test_endless_authenticated_message_is_cut_off_with_bounded_memory(size: int)
         secret = generate()
         async with node("one", secret=secret) as one, node("two", workers=0, secret=secret) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            await runs(two)
+            await run_jobs(two)
             before, grown = resident_bytes(), 0
-            (host, port), _ = await places(one)
-            count = POURED_BYTES // (size + 35)
-            with running(POUR, secret, CLUSTER, f"tcp://{host}:{port}", str(size), str(count)):
-                async with asyncio.timeout(POUR_S):
+            (host, port), _ = await addresses(one)
+            count = FLOOD_BYTES // (size + 35)
+            with running(SEND_PARTS, secret, CLUSTER, f"tcp://{host}:{port}", str(size), str(count)):
+                async with asyncio.timeout(FLOOD_TIMEOUT_S):
                     while not (await one.stats()).dropped.get("denied: message without end"):
-                        await runs(two)
+                        await run_jobs(two)
                         grown = max(grown, resident_bytes() - before)
-                await runs(two, 200)
+                await run_jobs(two, 200)
                 grown = max(grown, resident_bytes() - before)
             assert grown < 2 * GROWTH_MAX_BYTES
-            assert [it.standing for it in (*one.members(), *two.members())] == ["alive"] * 4
+            assert [member.standing for member in (*one.members(), *two.members())] == ["alive"] * 4
 
-    go(work())
+    run_with_timeout(work())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
@@ -251,13 +251,13 @@ def test_subscriber_with_endless_subscriptions_is_disconnected() -> None:
         secret = generate()
         async with node("one", secret=secret) as one, node("two", workers=0, secret=secret) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            _, (host, port) = await places(one)
+            _, (host, port) = await addresses(one)
             before = resident_bytes()
             with running(SUBSCRIBE, secret, CLUSTER, f"tcp://{host}:{port}", "1000", "20000"):
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while not (await one.stats()).dropped.get("denied: message without end"):
-                        await runs(two)
+                        await run_jobs(two)
             assert resident_bytes() - before < GROWTH_MAX_BYTES
-            assert [it.standing for it in (*one.members(), *two.members())] == ["alive"] * 4
+            assert [member.standing for member in (*one.members(), *two.members())] == ["alive"] * 4
 
-    go(work())
+    run_with_timeout(work())

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.web_server import PATIENCE_S, until
+from tests.integration.web_server import TIMEOUT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -63,9 +63,9 @@ def connected():
 def test_result_wait_survives_a_restart_of_the_only_node(tmp_path):
     folder, command = tmp_path / "app", (*RUN, "--data-dir", "journal")
     with ThreadPoolExecutor() as pool, running(folder, *command, "--workers", "0") as old, connected() as client:
-        result = pool.submit(client.enqueue_sync("where").result_sync, PATIENCE_S)
+        result = pool.submit(client.enqueue_sync("where").result_sync, TIMEOUT_S)
         old.terminate()
-        old.wait(PATIENCE_S)
+        old.wait(TIMEOUT_S)
         assert not wait([result], timeout=1).done
         with running(folder, *command):
             assert result.result() == str(folder / "jobs.py")
@@ -79,8 +79,8 @@ def test_process_job_moves_when_its_release_is_deleted(tmp_path):
         jobs = [client.enqueue_sync("where") for _ in range(2)]
         until(lambda: "! cannot start process jobs" in log.read_text())
         with running(new, *RUN):
-            assert [job.result_sync(PATIENCE_S) for job in jobs] == [str(new / "jobs.py")] * 2
-            assert client.enqueue_sync("where").result_sync(PATIENCE_S) == str(new / "jobs.py")
+            assert [job.result_sync(TIMEOUT_S) for job in jobs] == [str(new / "jobs.py")] * 2
+            assert client.enqueue_sync("where").result_sync(TIMEOUT_S) == str(new / "jobs.py")
     assert log.read_text().count("! cannot start process jobs") == 1
 
 
@@ -92,7 +92,7 @@ def test_process_job_runs_under_uwsgi(tmp_path):
     (tmp_path / "app" / "web.py").write_text(FLASK)
     options = "--http-socket 127.0.0.1:0 --master --enable-threads --lazy-apps --module web:app"
     with running(tmp_path / "app", uwsgi, *options.split()), connected() as client:
-        assert Path(client.enqueue_sync("where").result_sync(PATIENCE_S)).name == "jobs.py"
+        assert Path(client.enqueue_sync("where").result_sync(TIMEOUT_S)).name == "jobs.py"
 
 
 @pytest.mark.parametrize(("options", "has_journal"), [((), False), (("--data-dir", "auto"), True)])

@@ -54,8 +54,8 @@ async def node() -> AsyncIterator[TestNode]:
 
 
 async def test_schedule_enqueues_a_job_at_each_due_time(node: TestNode) -> None:
-    made = await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *", tz="Europe/Berlin")
-    assert made.next_at == NEW_YEAR + timedelta(hours=9)
+    created = await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *", tz="Europe/Berlin")
+    assert created.next_at == NEW_YEAR + timedelta(hours=9)
     await node.advance(3 * DAY)
     assert ran == [(7, f"sync-acme 2026-01-0{day}T09:00+01:00") for day in (1, 2, 3)]
     (plan,) = await node.plans()
@@ -122,9 +122,9 @@ async def test_schedule_can_be_paused_resumed_run_and_removed(node: TestNode) ->
     await plan.remove()
     await node.advance(DAY)
     assert len(ran) == 3
-    for act in (plan.pause, plan.resume, plan.run_now, plan.remove):
+    for operation in (plan.pause, plan.resume, plan.run_now, plan.remove):
         with pytest.raises(JobNotFound, match="no runtime schedule named 'hourly'"):
-            await act()
+            await operation()
 
 
 async def test_run_is_skipped_while_the_previous_job_is_unfinished(node: TestNode) -> None:
@@ -168,9 +168,9 @@ async def test_only_the_latest_missed_run_is_made_up(node: TestNode) -> None:
 async def test_invalid_schedule_is_rejected(
     node: TestNode, given: dict[str, Any], error: type[Exception], why: str
 ) -> None:
-    asked: dict[str, Any] = {"name": "it", "task": "sync", "params": {"customer": 7}, **given}
+    arguments: dict[str, Any] = {"name": "it", "task": "sync", "params": {"customer": 7}, **given}
     with pytest.raises(error, match=why):
-        await node.plan(asked.pop("name"), asked.pop("task"), asked.pop("params"), **asked)
+        await node.plan(arguments.pop("name"), arguments.pop("task"), arguments.pop("params"), **arguments)
     assert await node.plans() == []
 
 
@@ -179,7 +179,7 @@ async def test_client_cannot_schedule_a_sensitive_argument() -> None:
         with pytest.raises(ParamsInvalid, match="token is sensitive"):
             await client.plan("leak", "call_api", {"token": "s3cret"}, cron="@daily")
         await client.plan("safe", "call_api", cron="@daily")
-        assert [it.name for it in await node.plans()] == ["safe"]
+        assert [item.name for item in await node.plans()] == ["safe"]
 
 
 async def test_client_can_pause_a_schedule_whose_argument_became_sensitive() -> None:
@@ -190,15 +190,15 @@ async def test_client_can_pause_a_schedule_whose_argument_became_sensitive() -> 
         await client.plan("old", "call_api", {"token": "s3cret"}, cron="@daily")
         node.set_tasks([call_api])
         await client.pause_plan("old")
-        assert [it.paused for it in await node.plans()] == [True]
+        assert [item.paused for item in await node.plans()] == [True]
         with pytest.raises(ParamsInvalid, match="token is sensitive"):
             await client.plan("old", "call_api", {"token": "other"}, cron="@daily")
         await client.resume_plan("old")
-        assert [it.paused for it in await node.plans()] == [False]
+        assert [item.paused for item in await node.plans()] == [False]
 
 
 async def test_client_and_command_line_manage_schedules() -> None:
-    def zhero_does(*words: str) -> str:
+    def run_cli(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60)
         return done.stdout + done.stderr
@@ -206,19 +206,19 @@ async def test_client_and_command_line_manage_schedules() -> None:
     async with zhero.Node([sync], cluster="plans-test", profile="fast", data_dir="none") as node:
         async with zhero.Client("plans-test") as client:
             await client.plan("by-client", "sync", {"customer": 1}, frequency=timedelta(days=1))
-        said = await asyncio.to_thread(zhero_does, "plan", "by-shell", "sync", "-p", "customer=2", "--cron", "@yearly")
-        assert "next run of by-shell: " in said
+        output = await asyncio.to_thread(run_cli, "plan", "by-shell", "sync", "-p", "customer=2", "--cron", "@yearly")
+        assert "next run of by-shell: " in output
         assert [(plan.name, plan.params) for plan in await node.plans()] == [
             ("by-client", {"customer": 1}),
             ("by-shell", {"customer": 2}),
         ]
-        job = await asyncio.to_thread(zhero_does, "plan", "by-shell", "--run-now")
+        job = await asyncio.to_thread(run_cli, "plan", "by-shell", "--run-now")
         await node.result(job.strip(), timeout=10)
-        await asyncio.to_thread(zhero_does, "plan", "by-shell", "--pause")
-        shown = await asyncio.to_thread(zhero_does, "schedules")
+        await asyncio.to_thread(run_cli, "plan", "by-shell", "--pause")
+        shown = await asyncio.to_thread(run_cli, "schedules")
         assert [line.split()[0] for line in shown.splitlines()] == ["SCHEDULE", "by-client", "by-shell"]
         assert "paused" in shown
-        assert "no runtime schedule named 'gone'" in await asyncio.to_thread(zhero_does, "plan", "gone", "--remove")
+        assert "no runtime schedule named 'gone'" in await asyncio.to_thread(run_cli, "plan", "gone", "--remove")
 
 
 MEMBER = """
@@ -245,7 +245,7 @@ async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) ->
     def times() -> list[str]:
         return file.read_text().splitlines()
 
-    async def more(count: int) -> None:
+    async def wait_for_runs(count: int) -> None:
         """Wait until `count` more jobs have run."""
         seen = len(times())
         async with asyncio.timeout(60):
@@ -262,12 +262,12 @@ async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) ->
             assert member.stdout is not None
             assert await asyncio.to_thread(member.stdout.readline) == "up\n"
         async with zhero.Client("plans-test") as client:
-            await until_there_are(client, 3)
+            await wait_for_members(client, 3)
             await client.plan("often", "note", frequency=100)
-        await more(5)
+        await wait_for_runs(5)
         for member in members[:2]:  # the first one owns the delayed queue
             member.kill()
-            await more(5)
+            await wait_for_runs(5)
     finally:
         for member in members:
             member.kill()
@@ -275,7 +275,7 @@ async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) ->
     assert len(times()) == len(set(times()))
 
 
-async def until_there_are(client: zhero.Client, count: int) -> None:
+async def wait_for_members(client: zhero.Client, count: int) -> None:
     async with asyncio.timeout(60):
-        while sum(it.standing == "alive" for it in (await client.status()).members) < count:
+        while sum(item.standing == "alive" for item in (await client.status()).members) < count:
             await asyncio.sleep(0.05)

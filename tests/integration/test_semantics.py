@@ -16,7 +16,7 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 QUEUES = [queue.value for queue in zhero.Queue]
 
@@ -55,7 +55,7 @@ def same_in_a_process(**params: Any) -> dict[str, Any]:
 
 
 async def until(condition: Callable[[], bool] | Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             now = condition()
             if now if isinstance(now, bool) else await now:
@@ -70,9 +70,9 @@ async def lengths(node: zhero.Node) -> dict[str, int]:
 def types_of(value: Any) -> Any:
     """Return the nested types of `value`, because equality alone does not distinguish 1 from True."""
     if isinstance(value, dict):
-        return {key: (type(key), types_of(it)) for key, it in value.items()}
+        return {key: (type(key), types_of(item)) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return type(value), [types_of(it) for it in value]
+        return type(value), [types_of(item) for item in value]
     return type(value)
 
 
@@ -81,12 +81,12 @@ def types_of(value: Any) -> Any:
 
 @pytest.mark.parametrize("scope", ["any", "all"])
 def test_inline_run_affects_no_queue_or_schedule(scope: Any) -> None:
-    began, go_on = asyncio.Event(), asyncio.Event()
+    started, proceed = asyncio.Event(), asyncio.Event()
 
     @zhero.task(scope=scope, frequency=3_600_000)
     async def sweep(fail: bool = False) -> str:
-        began.set()
-        await go_on.wait()
+        started.set()
+        await proceed.wait()
         if fail:
             raise LookupError("nothing to sweep")
         return "swept"
@@ -96,20 +96,20 @@ def test_inline_run_affects_no_queue_or_schedule(scope: Any) -> None:
             before = await lengths(node), (await node.status()).plans, await node.all_jobs()
             assert before[0] == {"global": 0, "local": 0, "delayed": 1, "processing": 0}
             running = asyncio.ensure_future(sweep.run())
-            await began.wait()
+            await started.wait()
             assert await lengths(node) == before[0]
-            go_on.set()
+            proceed.set()
             assert await running == "swept"
             with pytest.raises(LookupError, match="nothing to sweep"):
                 await sweep.run(fail=True)
             with pytest.raises(LookupError):
                 await node.task({"name": "sweep", "params": {"fail": True}}).run()
             assert await node.task({"name": "sweep"}).run() == "swept"
-            (plan,) = (await node.status()).plans
-            assert (plan.number, plan.stopped) == (before[1][0].number, False)
+            (schedule,) = (await node.status()).plans
+            assert (schedule.number, schedule.stopped) == (before[1][0].number, False)
             assert await lengths(node) == before[0]
-            assert {job: it.run_at for job, it in (await node.all_jobs()).items()} == {
-                job: it.run_at for job, it in before[2].items()
+            assert {job: item.run_at for job, item in (await node.all_jobs()).items()} == {
+                job: item.run_at for job, item in before[2].items()
             }
 
     asyncio.run(main())
@@ -123,24 +123,24 @@ def test_unknown_or_failing_action_is_a_failed_job(caplog: pytest.LogCaptureFixt
         async with zhero.Node(drain_timeout=5) as node:
 
             @node.action
-            async def refuse(why: str) -> None:
-                raise PermissionError(why)
+            async def refuse(message: str) -> None:
+                raise PermissionError(message)
 
             with pytest.raises(zhero.ParamsInvalid, match="'action' is missing"):
                 await node.enqueue("runAction", {"why": "not today"})
-            for params, why in [
+            for params, message in [
                 ({"action": "refuse", "why": "not today"}, "not today"),
                 ({"action": "refuse"}, "'why' is missing"),
                 ({"action": "nothing"}, "no action named 'nothing'"),
             ]:
-                with pytest.raises(zhero.JobFailed, match=why):
-                    await (await node.enqueue("runAction", params)).result(PATIENCE_S)
-                with pytest.raises((PermissionError, zhero.TaskError), match=why):
+                with pytest.raises(zhero.JobFailed, match=message):
+                    await (await node.enqueue("runAction", params)).result(TIMEOUT_S)
+                with pytest.raises((PermissionError, zhero.TaskError), match=message):
                     await node.task({"name": "runAction", "params": params}).run()
             assert (await node.stats()).tasks["runAction"]["dead"] == 3
 
     asyncio.run(main())
-    assert len([it for it in caplog.records if it.levelno == logging.ERROR]) == 3
+    assert len([item for item in caplog.records if item.levelno == logging.ERROR]) == 3
 
 
 # --- row 14 -------------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_task_without_frequency_is_not_scheduled() -> None:
         async with zhero.Node([never], drain_timeout=5) as node:
             assert (await node.status()).plans == ()
             assert await lengths(node) == dict.fromkeys(QUEUES, 0)
-            assert await (await never.enqueue()).result(PATIENCE_S) == "asked"
+            assert await (await never.enqueue()).result(TIMEOUT_S) == "asked"
             assert await never.run() == "asked"
 
     asyncio.run(main())
@@ -170,10 +170,10 @@ def test_enqueue_raises_when_node_is_full_or_not_running() -> None:
         with pytest.raises(zhero.NotRunning):
             await node.enqueue(same)
         async with node:
-            kept = [await same.enqueue(text="x" * 90) for _ in range(3)]
+            jobs = [await same.enqueue(text="x" * 90) for _ in range(3)]
             with pytest.raises(zhero.QueueFull, match="max_bytes"):
                 await same.enqueue(text="x" * 90)
-            assert list(await node.all_jobs()) == [job.id for job in kept]
+            assert list(await node.all_jobs()) == [job.id for job in jobs]
         with pytest.raises(zhero.NotRunning):
             await node.enqueue(same)
 
@@ -187,11 +187,11 @@ def test_arguments_round_trip_inline_and_on_every_executor() -> None:
     async def main() -> None:
         async with zhero.Node([same, same_in_a_thread, same_in_a_process], drain_timeout=5) as node:
             for name in ("same", "same_in_a_thread", "same_in_a_process"):
-                queued = await (await node.enqueue(name, EVERYTHING)).result(PATIENCE_S)
+                queued = await (await node.enqueue(name, EVERYTHING)).result(TIMEOUT_S)
                 inline = await node.task({"name": name, "params": EVERYTHING}).run()
                 assert queued == inline == EVERYTHING
                 assert types_of(queued) == types_of(inline) == types_of(EVERYTHING)
-            assert await (await same.enqueue()).result(PATIENCE_S) == await same.run() == {}
+            assert await (await same.enqueue()).result(TIMEOUT_S) == await same.run() == {}
 
     asyncio.run(main())
 
@@ -206,8 +206,8 @@ def test_arguments_are_copied_at_enqueue_time() -> None:
             params["list"].append(2)
             params["dict"]["a"].add(2)
             params["more"] = True
-            assert await job.result(PATIENCE_S) == passed
-            assert await soon.result(PATIENCE_S) == passed
+            assert await job.result(TIMEOUT_S) == passed
+            assert await soon.result(TIMEOUT_S) == passed
             received = await same.run(**passed)
             assert received == passed
             assert received["list"] is not passed["list"]
@@ -215,15 +215,15 @@ def test_arguments_are_copied_at_enqueue_time() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("wrong", [object(), [1, {"deep": object()}], lambda: None, 3 + 4j])
-def test_unserializable_argument_is_refused_by_name(wrong: Any) -> None:
+@pytest.mark.parametrize("invalid", [object(), [1, {"deep": object()}], lambda: None, 3 + 4j])
+def test_unserializable_argument_is_refused_by_name(invalid: Any) -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
-            for way in (same.run, same.enqueue):
+            for submit in (same.run, same.enqueue):
                 with pytest.raises(zhero.ParamsInvalid, match=r"task same: params\['some'\]"):
-                    await way(some=wrong)
+                    await submit(some=invalid)
             with pytest.raises(zhero.ParamsInvalid, match=r"params\['some'\]"):
-                node.task({"name": "same", "params": {"some": wrong}})
+                node.task({"name": "same", "params": {"some": invalid}})
             assert await node.all_jobs() == {}
 
     asyncio.run(main())
@@ -237,9 +237,9 @@ def test_run_at_in_the_past_runs_immediately() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             long_ago = datetime(1999, 1, 1, tzinfo=UTC)
             for run_at in (0, 1, time.time() * 1000 - 5, long_ago):
-                assert await (await same.options(run_at=run_at).enqueue(a=1)).result(PATIENCE_S) == {"a": 1}
+                assert await (await same.options(run_at=run_at).enqueue(a=1)).result(TIMEOUT_S) == {"a": 1}
             job = await node.task({"name": "same", "runAt": 946684800000, "params": {"b": 2}}).enqueue()
-            assert await job.result(PATIENCE_S) == {"b": 2}
+            assert await job.result(TIMEOUT_S) == {"b": 2}
             assert await lengths(node) == dict.fromkeys(QUEUES, 0)
 
     asyncio.run(main())
@@ -257,7 +257,7 @@ def test_job_never_starts_before_run_at() -> None:
             soon = time.time() * 1000 + 50
             jobs = [await note.options(run_at=soon + part).enqueue(soon + part) for part in (0, 0.1, 0.9, 1, 7.5, 33)]
             for job in jobs:
-                await job.result(PATIENCE_S)
+                await job.result(TIMEOUT_S)
 
     asyncio.run(main())
     assert len(started) == 6
@@ -280,42 +280,42 @@ def test_unannounced_job_logs_only_errors(caplog: pytest.LogCaptureFixture) -> N
         if fail:
             raise ValueError("so quiet")
 
-    rounds = 0
+    run_count = 0
 
     @zhero.task(frequency=20, announce=False)
     async def beat() -> None:
-        nonlocal rounds
-        rounds += 1
+        nonlocal run_count
+        run_count += 1
 
     async def main() -> list[zhero.Job[Any]]:
         async with zhero.Node([loud, quiet, beat], drain_timeout=5) as node:
-            told = [await loud.options(run_in=0.01).enqueue(), await quiet.options(announce=True).enqueue()]
-            untold = [
+            announced = [await loud.options(run_in=0.01).enqueue(), await quiet.options(announce=True).enqueue()]
+            unannounced = [
                 await quiet.options(run_in=0.01).enqueue(),
                 await loud.options(announce=False).enqueue(),
                 await node.task({"name": "loud", "toAnnounce": False}).enqueue(),
             ]
-            for job in (*told, *untold):
-                await job.result(PATIENCE_S)
+            for job in (*announced, *unannounced):
+                await job.result(TIMEOUT_S)
             for job in (await quiet.enqueue(fail=True), await loud.options(announce=False).enqueue(fail=True)):
                 with pytest.raises(zhero.JobFailed):
-                    await job.result(PATIENCE_S)
-            await until(lambda: rounds >= 3)
-            lines = [it.getMessage() for it in caplog.records]
-            for job in told:
+                    await job.result(TIMEOUT_S)
+            await until(lambda: run_count >= 3)
+            lines = [item.getMessage() for item in caplog.records]
+            for job in announced:
                 of_job = [line for line in lines if job.id in line]
                 assert [word for line in of_job for word in ("queued", "started", "succeeded") if word in line] == [
                     "queued",
                     "started",
                     "succeeded",
                 ]
-            return untold
+            return unannounced
 
-    untold = asyncio.run(main())
-    lines = [it.getMessage() for it in caplog.records]
-    assert not [line for line in lines for job in untold if job.id in line]
+    unannounced = asyncio.run(main())
+    lines = [item.getMessage() for item in caplog.records]
+    assert not [line for line in lines for job in unannounced if job.id in line]
     assert not [line for line in lines if "beat" in line and "scheduled" not in line]
-    errors = [it.getMessage() for it in caplog.records if it.levelno == logging.ERROR]
+    errors = [item.getMessage() for item in caplog.records if item.levelno == logging.ERROR]
     assert ["so quiet" in errors[0], "so loud" in errors[1], len(errors)] == [True, True, 2]
 
 
@@ -328,9 +328,9 @@ def test_failures_are_logged_at_warning_level_and_above(caplog: pytest.LogCaptur
 
     async def main() -> None:
         async with zhero.Node([fail, same], drain_timeout=5):
-            await (await same.enqueue()).result(PATIENCE_S)
+            await (await same.enqueue()).result(TIMEOUT_S)
             with pytest.raises(zhero.JobFailed):
-                await (await fail.enqueue()).result(PATIENCE_S)
+                await (await fail.enqueue()).result(TIMEOUT_S)
 
     asyncio.run(main())
     retried, failed = caplog.records
@@ -360,13 +360,13 @@ def test_any_return_value_succeeds_and_any_exception_fails() -> None:
 
     async def main() -> None:
         async with zhero.Node([give, give_in_a_thread, fail], drain_timeout=5) as node:
-            for it in (give, give_in_a_thread):
-                results = [await (await it.enqueue(number)).result(PATIENCE_S) for number in range(len(values))]
+            for item in (give, give_in_a_thread):
+                results = [await (await item.enqueue(number)).result(TIMEOUT_S) for number in range(len(values))]
                 assert results == values
                 assert [type(result) for result in results] == [type(value) for value in values]
             for number, error in enumerate(errors):
                 with pytest.raises(zhero.JobFailed) as failed:
-                    await (await fail.enqueue(number)).result(PATIENCE_S)
+                    await (await fail.enqueue(number)).result(TIMEOUT_S)
                 assert failed.value.kind == type(error).__name__
             stats = (await node.stats()).totals
             assert (stats["succeeded"], stats["dead"]) == (2 * len(values), len(errors))
@@ -390,15 +390,15 @@ def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) 
 
     async def main() -> None:
         async with zhero.Node([say], drain_timeout=5) as node:
-            await (await node.enqueue(say, {"how": [*severities, *colours]})).result(PATIENCE_S)
+            await (await node.enqueue(say, {"how": [*severities, *colours]})).result(TIMEOUT_S)
             with pytest.raises(zhero.JobFailed, match="unknown severity or colour 'purple'"):
-                await (await node.enqueue(say, {"how": ["purple"]})).result(PATIENCE_S)
+                await (await node.enqueue(say, {"how": ["purple"]})).result(TIMEOUT_S)
 
     asyncio.run(main())
-    said = {it.getMessage(): it for it in caplog.records if it.name == "zhero"}
-    assert said["plain"].levelno == logging.INFO
+    records = {item.getMessage(): item for item in caplog.records if item.name == "zhero"}
+    assert records["plain"].levelno == logging.INFO
     for how in (*severities, *colours):
-        record = said[f"in {how} %s"]
+        record = records[f"in {how} %s"]
         assert record.levelno == severities.get(how, logging.INFO)
         assert vars(record)["colour"] == how
 
@@ -407,28 +407,28 @@ def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) 
 
 
 def test_queue_lengths_match_the_job_list() -> None:
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
 
     @zhero.task
     async def hold() -> None:
-        await go_on.wait()
+        await proceed.wait()
 
     async def main() -> None:
         async with zhero.Node([hold, same], workers=2, drain_timeout=5) as node:
-            kept = await node.enqueue_many(hold, [{}] * 5)
-            kept += [await same.options(run_in=3600).enqueue(n=number) for number in range(3)]
+            jobs = await node.enqueue_many(hold, [{}] * 5)
+            jobs += [await same.options(run_in=3600).enqueue(n=number) for number in range(3)]
             await until(lambda: processing(node, 2))
             by_queue = await lengths(node)
             assert by_queue == {"global": 3, "local": 0, "delayed": 3, "processing": 2}
             listed = await node.all_jobs()
-            assert sorted(listed) == sorted(job.id for job in kept)
-            assert {queue: [it.queue for it in listed.values()].count(queue) for queue in QUEUES} == by_queue
+            assert sorted(listed) == sorted(job.id for job in jobs)
+            assert {queue: [item.queue for item in listed.values()].count(queue) for queue in QUEUES} == by_queue
             assert len(await node.all_jobs(name="same")) == 3
             with pytest.raises(ValueError, match="no queue 'nothing'"):
                 await node.queue_length("nothing")
-            go_on.set()
-            for job in kept[:5]:
-                await job.result(PATIENCE_S)
+            proceed.set()
+            for job in jobs[:5]:
+                await job.result(TIMEOUT_S)
             assert await lengths(node) == {"global": 0, "local": 0, "delayed": 3, "processing": 0}
 
     asyncio.run(main())
@@ -468,7 +468,7 @@ def test_identical_enqueues_each_run_once() -> None:
             jobs = [await count.enqueue() for _ in range(5)] + [await draft.enqueue(), await draft.enqueue()]
             jobs += await node.enqueue_many("count", [{}] * 5)
             for job in jobs:
-                await job.result(PATIENCE_S)
+                await job.result(TIMEOUT_S)
             assert len({job.id for job in jobs}) == 12
 
     asyncio.run(main())
@@ -480,18 +480,18 @@ def test_identical_enqueues_each_run_once() -> None:
 
 def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixture) -> None:
     def warnings() -> list[str]:
-        return [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING]
+        return [item.getMessage() for item in caplog.records if item.levelno == logging.WARNING]
 
     @zhero.task
     async def spin() -> None:
-        until_s = time.monotonic() + PATIENCE_S
+        until_s = time.monotonic() + TIMEOUT_S
         while not warnings() and time.monotonic() < until_s:
             sum(range(1000))
 
     async def main() -> str:
         async with zhero.Node([spin], drain_timeout=5):
             job = await spin.enqueue()
-            await job.result(PATIENCE_S)
+            await job.result(TIMEOUT_S)
             await until(lambda: len(warnings()) >= 2)
             return job.id
 
@@ -522,7 +522,7 @@ def test_five_periodic_tasks_share_one_slot_and_keep_their_period() -> None:
 
     async def main() -> None:
         async with zhero.Node([periodic(name) for name in ended], workers=1, drain_timeout=5):
-            await until(lambda: min(len(it) for it in ended.values()) >= 20)
+            await until(lambda: min(len(item) for item in ended.values()) >= 20)
 
     asyncio.run(main())
     assert too_soon == []
@@ -540,8 +540,8 @@ def test_startup_log_shows_the_journal_location(caplog: pytest.LogCaptureFixture
                 pass
 
     asyncio.run(main())
-    began = [it.getMessage() for it in caplog.records if it.getMessage().startswith("· node ")]
-    assert [line.rpartition(" journal=")[2] for line in began] == ["none", str(tmp_path / "data")]
+    startup_lines = [item.getMessage() for item in caplog.records if item.getMessage().startswith("· node ")]
+    assert [line.rpartition(" journal=")[2] for line in startup_lines] == ["none", str(tmp_path / "data")]
 
 
 # --- startup errors ---------------------------------------------------------------------------------------------------
@@ -553,14 +553,14 @@ def test_startup_error_is_typed_and_leaves_no_state_behind(tmp_path: Path) -> No
     async def main() -> None:
         async with zhero.Node() as node:
             endpoint = (await node.status()).members[0].endpoint
-            wrong: list[tuple[dict[str, Any], type[zhero.ZheroError], str]] = [
+            invalid: list[tuple[dict[str, Any], type[zhero.ZheroError], str]] = [
                 ({"bind": endpoint, "cluster": "another"}, zhero.BindFailed, "choose another port"),
                 ({"runtime_dir": tmp_path / "taken"}, zhero.RuntimeDirInvalid, "set ZHERO_RUNTIME_DIR"),
             ]
-            for settings, kind, cure in wrong:
-                with pytest.raises(kind, match=cure):
+            for settings, kind, advice in invalid:
+                with pytest.raises(kind, match=advice):
                     await zhero.Node([same], **settings).__aenter__()
-                with pytest.raises(kind, match=cure):
+                with pytest.raises(kind, match=advice):
                     await asyncio.to_thread(zhero.Node([same], **settings).start)
             with pytest.raises(zhero.TaskNotFound):  # the running node is still the only one
                 await node.enqueue(same)

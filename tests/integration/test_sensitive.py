@@ -82,13 +82,15 @@ def test_sensitive_argument_reaches_the_task_but_no_output(
                 assert "(hidden)" in str(caught.value)
                 shown.extend((str(caught.value), caught.value.remote_traceback, *caught.value.__notes__, repr(job)))
             outcomes = await (await one.enqueue("everywhere", params)).outcomes(PATIENCE_S)
-            shown.append(repr([(it, it.error and it.error.remote_traceback) for it in outcomes.values()]))
-            for asked in (one, two, client):
-                failed = await asked.failed_jobs()
+            shown.append(
+                repr([(outcome, outcome.error and outcome.error.remote_traceback) for outcome in outcomes.values()])
+            )
+            for hub in (one, two, client):
+                failed = await hub.failed_jobs()
                 assert {view.name for view in failed.values()} >= {"on_loop", "in_thread", "in_process"}
-                waiting = await asked.all_jobs()
+                waiting = await hub.all_jobs()
                 assert waiting[later.id].params == {"to": "ann", "token": "(hidden)"}
-                shown.extend((repr(failed), repr(waiting), repr(await asked.job(later.id)), repr(await later.view())))
+                shown.extend((repr(failed), repr(waiting), repr(await hub.job(later.id)), repr(await later.view())))
                 shown.extend(json.dumps(view.to_dict()) for view in (*failed.values(), *waiting.values()))
             for words in (["jobs"], ["failed"], ["jobs", "--json"], ["failed", "--json"], ["status", "--json"]):
                 await asyncio.to_thread(command, *words)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 START = """
 import asyncio, atexit, multiprocessing, os, signal, sys, threading, time
@@ -50,7 +50,7 @@ def notes(folder: Path) -> list[str]:
     return sorted(file.read_text().split()) if file.exists() else []
 
 
-def ended(folder: Path, program: str, **variables: str) -> subprocess.CompletedProcess[str]:
+def run_program(folder: Path, program: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Run a program until it exits by itself."""
     return subprocess.run(
         [sys.executable, "-c", START + program],
@@ -58,14 +58,14 @@ def ended(folder: Path, program: str, **variables: str) -> subprocess.CompletedP
         env={**os.environ, **variables},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
 
 
 def test_program_exits_after_its_jobs_finish(tmp_path: Path) -> None:
-    it = ended(tmp_path, "node.start(); enqueue(invoice, 1, 2, 3); enqueue(remind, 4, 5, 6)")
-    assert (it.returncode, it.stderr) == (0, "")
+    result = run_program(tmp_path, "node.start(); enqueue(invoice, 1, 2, 3); enqueue(remind, 4, 5, 6)")
+    assert (result.returncode, result.stderr) == (0, "")
     assert notes(tmp_path) == list("123456")
 
 
@@ -76,15 +76,17 @@ def test_process_jobs_can_start_during_program_exit(tmp_path: Path) -> None:
         "def render(number: int) -> None:\n"
         "    pathlib.Path('notes').write_text(str(number))\n"
     )
-    it = ended(tmp_path, "import tasks; node.set_tasks([tasks.render]); node.start(); enqueue(tasks.render, 7)")
-    assert it.returncode == 0, it.stderr
-    assert notes(tmp_path) == ["7"], it.stderr
+    result = run_program(
+        tmp_path, "import tasks; node.set_tasks([tasks.render]); node.start(); enqueue(tasks.render, 7)"
+    )
+    assert result.returncode == 0, result.stderr
+    assert notes(tmp_path) == ["7"], result.stderr
 
 
 @pytest.mark.parametrize(("line", "code"), [("sys.exit(7)", 7), ("raise KeyError", 1), ("signal.raise_signal(2)", 1)])
 def test_abnormal_exit_drains_jobs_and_keeps_exit_code(line: str, code: int, tmp_path: Path) -> None:
-    it = ended(tmp_path, f"node.start(); enqueue(invoice, 1, 2, 3); {line}")
-    assert it.returncode == code
+    result = run_program(tmp_path, f"node.start(); enqueue(invoice, 1, 2, 3); {line}")
+    assert result.returncode == code
     assert notes(tmp_path) == list("123")
 
 
@@ -96,29 +98,31 @@ def later():
 node.start()
 threading.Thread(target=later).start()
 """
-    it = ended(tmp_path, program)
-    assert (it.returncode, it.stderr) == (0, "")
+    result = run_program(tmp_path, program)
+    assert (result.returncode, result.stderr) == (0, "")
     assert notes(tmp_path) == list("123")
 
 
 def test_slow_exit_logs_the_wait_and_the_lost_jobs(tmp_path: Path) -> None:
-    it = ended(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
-    assert "waiting up to 3 s for jobs" in it.stderr
-    assert re.search(r"jobs that will not run node=.* jobs=3$", it.stderr, re.MULTILINE)
+    result = run_program(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
+    assert "waiting up to 3 s for jobs" in result.stderr
+    assert re.search(r"jobs that will not run node=.* jobs=3$", result.stderr, re.MULTILINE)
 
 
 def test_unfinished_jobs_stay_in_the_journal_at_exit(tmp_path: Path) -> None:
     journal = {"ZHERO_DATA_DIR": str(tmp_path / "journal")}
-    it = ended(tmp_path, "node.start(); enqueue(remind.options(run_in=3600), 1)", **journal)
-    assert (it.returncode, it.stderr) == (0, "")
-    it = ended(tmp_path, "node.start(); print(asyncio.run(node.queue_length('delayed')))", **journal)
-    assert (it.returncode, it.stderr, it.stdout) == (0, "", "1\n")
+    result = run_program(tmp_path, "node.start(); enqueue(remind.options(run_in=3600), 1)", **journal)
+    assert (result.returncode, result.stderr) == (0, "")
+    result = run_program(tmp_path, "node.start(); print(asyncio.run(node.queue_length('delayed')))", **journal)
+    assert (result.returncode, result.stderr, result.stdout) == (0, "", "1\n")
 
 
 @pytest.mark.parametrize("data_dir", ["journal", "none"])
 def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
-    it = ended(tmp_path, "node.start(); atexit.register(node.stop); enqueue(invoice, 1, 2)", ZHERO_DATA_DIR=data_dir)
-    assert (it.returncode, it.stderr) == (0, "")
+    result = run_program(
+        tmp_path, "node.start(); atexit.register(node.stop); enqueue(invoice, 1, 2)", ZHERO_DATA_DIR=data_dir
+    )
+    assert (result.returncode, result.stderr) == (0, "")
     assert notes(tmp_path) == list("12")
 
 
@@ -130,7 +134,7 @@ async def main():
         await remind.enqueue(number)
 asyncio.run(main())
 """
-    assert re.search(r"jobs that will not run node=.* jobs=3$", ended(tmp_path, program).stderr, re.MULTILINE)
+    assert re.search(r"jobs that will not run node=.* jobs=3$", run_program(tmp_path, program).stderr, re.MULTILINE)
 
 
 def test_idle_loop_is_run_at_exit_to_finish_jobs(tmp_path: Path) -> None:
@@ -140,7 +144,7 @@ loop.run_until_complete(node.__aenter__())
 for number in range(3):
     loop.run_until_complete(remind.enqueue(number))
 """
-    assert ended(tmp_path, program).returncode == 0
+    assert run_program(tmp_path, program).returncode == 0
     assert notes(tmp_path) == list("012")
 
 
@@ -152,8 +156,8 @@ import worker
 it = multiprocessing.get_context("{method}").Process(target=worker.work)
 it.start(); it.join(); sys.exit(it.exitcode)
 """
-    it = ended(tmp_path, program)
-    assert (it.returncode, it.stderr) == (0, "")
+    result = run_program(tmp_path, program)
+    assert (result.returncode, result.stderr) == (0, "")
     assert notes(tmp_path) == list("123")
 
 
@@ -170,8 +174,8 @@ if not os.fork():
 assert os.wait()[1] == 0
 enqueue(invoice, 1, 2, 3)
 """
-    it = ended(tmp_path, program)
-    assert (it.returncode, it.stderr) == (0, "")
+    result = run_program(tmp_path, program)
+    assert (result.returncode, result.stderr) == (0, "")
     assert notes(tmp_path) == list("123")
 
 
@@ -225,7 +229,7 @@ def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Pop
 
 
 def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -236,7 +240,7 @@ def until(condition: Callable[[], Any]) -> None:
 def test_signal_stops_the_program_after_its_jobs_finish(number: int, kind: str, tmp_path: Path) -> None:
     with serving(tmp_path, SERVES[kind]) as process:
         process.send_signal(number)
-        _, errors = process.communicate(timeout=PATIENCE_S)
+        _, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, "")
         assert {"1", "2"} < set(notes(tmp_path))
 
@@ -247,7 +251,7 @@ def test_second_signal_interrupts_running_jobs(tmp_path: Path, monkeypatch: pyte
         process.send_signal(signal.SIGTERM)
         time.sleep(0.6)
         process.send_signal(signal.SIGTERM)
-        _, errors = process.communicate(timeout=PATIENCE_S)
+        _, errors = process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 2
         assert re.search(r"jobs that will not run node=.* jobs=2$", errors, re.MULTILINE)
 
@@ -262,14 +266,14 @@ def test_program_stops_gracefully_as_pid_1(tmp_path: Path) -> None:
     with serving(tmp_path, "assert os.getpid() == 1; zhero.run(node)", *inside) as process:
         (first,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         os.kill(int(first), signal.SIGTERM)
-        _, errors = process.communicate(timeout=PATIENCE_S)
+        _, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, "")
         assert {"1", "2"} < set(notes(tmp_path))
 
 
 def test_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) -> None:
-    it = ended(tmp_path, "threading.Timer(1, node.stop).start(); print(zhero.run(node))")
-    assert (it.returncode, it.stderr, it.stdout) == (0, "", "0\n")
+    result = run_program(tmp_path, "threading.Timer(1, node.stop).start(); print(zhero.run(node))")
+    assert (result.returncode, result.stderr, result.stdout) == (0, "", "0\n")
 
 
 def test_run_in_a_loop_or_thread_suggests_the_alternative(tmp_path: Path) -> None:
@@ -287,9 +291,9 @@ def thread():
         print(error)
 threading.Thread(target=thread).start()
 """
-    it = ended(tmp_path, program)
-    assert (it.returncode, it.stderr) == (0, "")
-    assert ["await zhero.serve(node)" in it.stdout, "node.start() and node.stop()" in it.stdout] == [True, True]
+    result = run_program(tmp_path, program)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert ["await zhero.serve(node)" in result.stdout, "node.start() and node.stop()" in result.stdout] == [True, True]
 
 
 def test_node_stops_in_the_parent_process_of_a_reloader(tmp_path: Path) -> None:
@@ -317,7 +321,7 @@ if __name__ == "__main__":
         [sys.executable, "app.py"], cwd=tmp_path, env=variables, stderr=subprocess.DEVNULL, start_new_session=True
     )
     try:
-        parent.wait(PATIENCE_S)
+        parent.wait(TIMEOUT_S)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(parent.pid, signal.SIGKILL)  # in case its child is still running

@@ -11,7 +11,7 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 @pytest.mark.parametrize("has_journals", [False, True])
@@ -20,16 +20,16 @@ def test_job_that_blocks_its_loop_does_not_delay_its_own_enqueue(has_journals: b
 
     @zhero.task
     async def blocks() -> bool:
-        return accepted.acquire(timeout=PATIENCE_S)
+        return accepted.acquire(timeout=TIMEOUT_S)
 
     with ExitStack() as stack:
         for workers in (1, 0):
             data_dir = tmp_path / str(workers) if has_journals else "none"
-            home = zhero.Node([blocks], workers=workers, cluster="lone", runtime_dir=tmp_path, data_dir=data_dir)
-            home.start()
-            stack.callback(home.stop)
+            node = zhero.Node([blocks], workers=workers, cluster="lone", runtime_dir=tmp_path, data_dir=data_dir)
+            node.start()
+            stack.callback(node.stop)
         until = time.monotonic() + 1  # long enough for heartbeats to announce the protocol versions
         while time.monotonic() < until:
-            job = home.enqueue_sync(blocks)
+            job = node.enqueue_sync(blocks)
             accepted.release()
-            assert job.result_sync(2 * PATIENCE_S) is True
+            assert job.result_sync(2 * TIMEOUT_S) is True

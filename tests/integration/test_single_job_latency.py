@@ -9,10 +9,10 @@ import pytest
 
 import zhero
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
-def on_a_node(play, workers=2):
+def run_on_idle_node(scenario, workers=2):
     """Run a scenario on a node whose worker is idle after one job. Return the recorded events in order."""
     seen = []
 
@@ -24,43 +24,43 @@ def on_a_node(play, workers=2):
         return what
 
     async def main():
-        async with asyncio.timeout(PATIENCE_S), zhero.Node([note], workers=workers):
+        async with asyncio.timeout(TIMEOUT_S), zhero.Node([note], workers=workers):
             await (await note.enqueue("first")).result()
             seen.clear()
-            await play(note, seen)
+            await scenario(note, seen)
 
     asyncio.run(main())
     return seen
 
 
 def test_single_job_runs_within_one_loop_iteration():
-    async def play(note, seen):
+    async def scenario(note, seen):
         await note.enqueue("job")
         seen.append("accepted")
         await asyncio.sleep(0)
         seen.append("turned")
 
-    assert on_a_node(play) == ["accepted", "job", "turned"]
+    assert run_on_idle_node(scenario) == ["accepted", "job", "turned"]
 
 
 def test_calls_without_a_pause_are_processed_together():
-    async def play(note, seen):
+    async def scenario(note, seen):
         low, gone = await note.enqueue("low"), await note.enqueue("gone")
         await note.options(priority=5).enqueue("high")
         assert await gone.cancel()
         await low.result()
 
-    assert on_a_node(play, workers=1) == ["high", "low"]
+    assert run_on_idle_node(scenario, workers=1) == ["high", "low"]
 
 
 def test_waiting_caller_resumes_before_the_next_job_starts():
-    async def play(note, seen):
+    async def scenario(note, seen):
         one, two = await note.enqueue("one"), await note.enqueue("two")
         await one.result()
         seen.append("resumed")
         await two.result()
 
-    assert on_a_node(play, workers=1) == ["one", "resumed", "two"]
+    assert run_on_idle_node(scenario, workers=1) == ["one", "resumed", "two"]
 
 
 @pytest.mark.parametrize("how", ["cancelled before", "cancelled after", "ends with its job"])
@@ -71,7 +71,7 @@ def test_driver_step_is_not_lost_when_a_worker_exits(how):
         for task in workers:
             task.cancel()
 
-    async def play(note, seen):
+    async def scenario(note, seen):
         await asyncio.sleep(0.05)  # so that no pending alarm triggers a step anyway
         if how == "cancelled before":
             cancel_workers()
@@ -83,7 +83,7 @@ def test_driver_step_is_not_lost_when_a_worker_exits(how):
             await asyncio.sleep(0)
         assert result.result() == "job"
 
-    assert on_a_node(play) == ["job"]
+    assert run_on_idle_node(scenario) == ["job"]
 
 
 def test_delayed_job_becomes_due_while_jobs_run_back_to_back():
@@ -99,9 +99,9 @@ def test_delayed_job_becomes_due_while_jobs_run_back_to_back():
             raise zhero.Snooze(run_in=0.01)
 
     async def main():
-        async with asyncio.timeout(PATIENCE_S), zhero.Node([work], workers=1):
-            early = await work.options(priority=1).enqueue_many([{"number": it} for it in range(21)])
-            late = await work.enqueue_many([{"number": it} for it in range(21, 120)])
+        async with asyncio.timeout(TIMEOUT_S), zhero.Node([work], workers=1):
+            early = await work.options(priority=1).enqueue_many([{"number": index} for index in range(21)])
+            late = await work.enqueue_many([{"number": index} for index in range(21, 120)])
             await asyncio.gather(early[-1].result(), late[-1].result())
 
     asyncio.run(main())

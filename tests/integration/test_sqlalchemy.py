@@ -20,18 +20,18 @@ def send(order: int) -> None: ...
 
 @pytest.fixture
 def node() -> Iterator[TestNode]:
-    it = TestNode([send], workers=0)
-    it.start()
-    yield it
-    it.stop(0)
+    test_node = TestNode([send], workers=0)
+    test_node.start()
+    yield test_node
+    test_node.stop(0)
 
 
 @pytest.fixture
 def session() -> Iterator[Session]:
-    with Session(create_engine("sqlite://")) as it:
-        it.execute(text("CREATE TABLE orders (number INTEGER)"))
-        it.commit()
-        yield it
+    with Session(create_engine("sqlite://")) as db_session:
+        db_session.execute(text("CREATE TABLE orders (number INTEGER)"))
+        db_session.commit()
+        yield db_session
 
 
 def numbers(node: TestNode) -> list[Any]:

@@ -48,12 +48,12 @@ async def tick() -> None:
 
 
 @zhero.task
-async def ask_later(what: str) -> str:
+async def await_delayed(what: str) -> str:
     return await (await note.options(run_in=HOUR).enqueue(what)).result()
 
 
 @zhero.task
-def ask_later_in_a_thread(what: str) -> str:
+def await_delayed_in_thread(what: str) -> str:
     return note.options(run_in=HOUR).enqueue_soon(what).result_sync()
 
 
@@ -87,8 +87,8 @@ async def test_advance_runs_every_occurrence_of_a_periodic_task() -> None:
 
 
 async def test_job_awaiting_a_delayed_job_resumes_after_advance() -> None:
-    async with TestNode([note, ask_later, ask_later_in_a_thread], workers=1) as node:
-        jobs = [await ask_later.enqueue("a"), await ask_later_in_a_thread.enqueue("b")]
+    async with TestNode([note, await_delayed, await_delayed_in_thread], workers=1) as node:
+        jobs = [await await_delayed.enqueue("a"), await await_delayed_in_thread.enqueue("b")]
         assert await node.advance(HOUR - 60) == []
         assert len(await node.advance(120)) == 4
         await node.advance(HOUR)
@@ -103,18 +103,18 @@ async def test_clock_runs_normally_between_advances() -> None:
 
 
 async def test_advance_timeout_names_the_running_job() -> None:
-    enough = asyncio.Event()
+    release = asyncio.Event()
 
     @zhero.task(name="stay")
     async def stay() -> None:
-        await enough.wait()
+        await release.wait()
 
     async with TestNode([stay]) as node:
         job = await stay.enqueue()
         with pytest.raises(TimeoutError, match=rf"still running after 0\.1 s: stay \({job.id}\)"):
             await node.advance(timeout=0.1)
-        enough.set()
-        assert [it.id for it in await node.advance()] == [job.id]
+        release.set()
+        assert [item.id for item in await node.advance()] == [job.id]
 
 
 async def test_jobs_can_be_inspected_with_zero_workers() -> None:
@@ -133,7 +133,7 @@ async def test_node_stays_isolated_despite_project_settings(monkeypatch: pytest.
         await node.enqueue("note", {"what": "x"})
         await node.advance(HOUR)
         assert seen == ["x"]
-        assert [len(it.members()) for it in (node, other)] == [1, 1]
+        assert [len(item.members()) for item in (node, other)] == [1, 1]
         assert node.settings.durability == "memory"
 
 
@@ -142,9 +142,9 @@ def test_advance_sync_works_without_asyncio() -> None:
     node.start()
     try:
         note.options(run_in=HOUR).enqueue_soon("x").wait_accepted()
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         assert [job.name for job in node.advance_sync(HOUR)] == ["note"]
-        assert time.monotonic() - began_s < HOUR
+        assert time.monotonic() - started_s < HOUR
         assert threading.current_thread() is threading.main_thread()
         assert [job.name for job in asyncio.run(node.advance(HOUR))] == []
     finally:

@@ -22,7 +22,7 @@ import zhero
 from zhero.core.schema.values import format_job_id
 from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_from_shell
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 class Colour(Enum):
@@ -63,7 +63,7 @@ class Order:
     file: Path
 
 
-MOMENT = datetime(2026, 1, 2, 3, 4, 5, 6, tzinfo=UTC)
+TIMESTAMP = datetime(2026, 1, 2, 3, 4, 5, 6, tzinfo=UTC)
 ORDER = Order(UUID(int=1), [Item(Decimal("1.10"), Colour.RED)], Path("a/b"))
 
 VALUES: dict[str, tuple[Any, Any]] = {
@@ -72,7 +72,7 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "bytes": (bytes, b"\x00"),
     "tuple": (tuple[int, str], (1, "a")),
     "set": (set[int], {1}),
-    "datetime": (datetime, MOMENT),
+    "datetime": (datetime, TIMESTAMP),
     "date": (date, date(2026, 1, 2)),
     "time": (time, time(1, 2)),
     "timedelta": (timedelta, timedelta(days=1)),
@@ -98,7 +98,7 @@ try:
         file: Path
         at: datetime
 
-    VALUES["pydantic"] = (Model, Model(colour=Colour.RED, file=Path("a"), at=MOMENT))
+    VALUES["pydantic"] = (Model, Model(colour=Colour.RED, file=Path("a"), at=TIMESTAMP))
 except ImportError:
     pass
 
@@ -114,7 +114,7 @@ try:
 except ImportError:
     pass
 
-AROUND: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+CONTAINERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "itself": (lambda hint: hint, lambda value: value),
     "list": (lambda hint: list[hint], lambda value: [value, value]),
     "dict": (lambda hint: dict[str, hint], lambda value: {"a": value}),
@@ -124,32 +124,32 @@ AROUND: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 """For each container: a function that wraps the annotation, and one that wraps the value."""
 
 
-def made(name: str, hint: Any, executor: str) -> zhero.Task:
+def make_task(name: str, hint: Any, executor: str) -> zhero.Task:
     """Return a task whose parameter and result have the annotation `hint`."""
     if executor == "async":
 
-        async def give_back(value: Any) -> Any:
-            return told(value), value
+        async def echo(value: Any) -> Any:
+            return describe(value), value
 
     else:
 
-        def give_back(value: Any) -> Any:
-            return told(value), value
+        def echo(value: Any) -> Any:
+            return describe(value), value
 
-    give_back.__annotations__ = {"value": hint, "return": tuple[str, hint]}
-    give_back.__qualname__ = give_back.__name__ = name
-    return zhero.task(name=name, executor=executor)(give_back)  # type: ignore[call-overload]
+    echo.__annotations__ = {"value": hint, "return": tuple[str, hint]}
+    echo.__qualname__ = echo.__name__ = name
+    return zhero.task(name=name, executor=executor)(echo)  # type: ignore[call-overload]
 
 
-def told(value: object) -> str:
+def describe(value: object) -> str:
     return repr(value)
 
 
 # Child processes import their tasks from this module by name, so all tasks are created at import time.
 TASKS = {
-    (kind, around, executor): made(f"{kind}, {around}, {executor}".replace(" ", "_"), wrap(hint), executor)
+    (kind, container, executor): make_task(f"{kind}, {container}, {executor}".replace(" ", "_"), wrap(hint), executor)
     for kind, (hint, _) in VALUES.items()
-    for around, (wrap, _) in AROUND.items()
+    for container, (wrap, _) in CONTAINERS.items()
     for executor in ("async", "thread", "process")
 }
 globals().update({task.name: task for task in TASKS.values()})
@@ -158,18 +158,20 @@ globals().update({task.name: task for task in TASKS.values()})
 @pytest.mark.anyio
 @pytest.mark.parametrize("executor", ["async", "thread", "process"])
 async def test_annotated_values_round_trip(executor: str) -> None:
-    cells = {key: task for key, task in TASKS.items() if key[2] == executor}
-    async with zhero.Node(tasks=list(cells.values())) as node:
+    combinations = {key: task for key, task in TASKS.items() if key[2] == executor}
+    async with zhero.Node(tasks=list(combinations.values())) as node:
         wrong: list[str] = []
-        for (kind, around, _), task in cells.items():
-            value = AROUND[around][1](VALUES[kind][1])
+        for (kind, container, _), task in combinations.items():
+            value = CONTAINERS[container][1](VALUES[kind][1])
             inline = task.run(value)
             ways = {
                 "inline": await inline if executor == "async" else inline,
-                "queued": await (await task.enqueue(value)).result(PATIENCE_S),
-                "by name": await (await node.enqueue(task.name, {"value": value})).result(PATIENCE_S),
+                "queued": await (await task.enqueue(value)).result(TIMEOUT_S),
+                "by name": await (await node.enqueue(task.name, {"value": value})).result(TIMEOUT_S),
             }
-            wrong += [f"{kind}, {around}, {way}: {got}" for way, got in ways.items() if got != (told(value), value)]
+            wrong += [
+                f"{kind}, {container}, {way}: {got}" for way, got in ways.items() if got != (describe(value), value)
+            ]
         assert not wrong, "\n".join(wrong)
 
 
@@ -204,7 +206,7 @@ async def test_unannotated_value_arrives_equal_or_is_rejected(kind: str) -> None
                         await way()
                 else:
                     got = await way()
-                    assert (await got.result(PATIENCE_S) if isinstance(got, zhero.Job) else got) == [value]
+                    assert (await got.result(TIMEOUT_S) if isinstance(got, zhero.Job) else got) == [value]
 
 
 @zhero.task(retries=3)
@@ -220,7 +222,7 @@ async def test_job_that_does_not_match_the_model_becomes_a_dead_letter() -> None
         sent = build_enqueue(node, "order_of", [{"order": {"id": UUID(int=1), "file": "a"}}], NO_OPTIONS)
         await node.ask(sent)
         with pytest.raises(zhero.JobFailed, match=r"params\['order'\]: Order needs the field 'items'"):
-            await node.result(format_job_id(sent.jobs[0][0]), PATIENCE_S)
+            await node.result(format_job_id(sent.jobs[0][0]), TIMEOUT_S)
         (dead,) = (await node.failed_jobs()).values()
         assert dead.attempt == 1
 
@@ -235,6 +237,6 @@ async def test_command_line_arguments_are_parsed_by_annotation() -> None:
     texts = {"version": "2", "count": "3", "at": "2026-01-02", "tags": '["a"]'}
     async with zhero.Node(tasks=[deploy], cluster="typed"), zhero.Client("typed") as client:
         job = await enqueue_from_shell(client, "deploy", {}, texts, NO_OPTIONS)
-        assert await job.result(PATIENCE_S) == repr(("2", 3, date(2026, 1, 2), ["a"]))
+        assert await job.result(TIMEOUT_S) == repr(("2", 3, date(2026, 1, 2), ["a"]))
         with pytest.raises(zhero.ParamsInvalid, match="deploy: argument 'count': 'three' cannot be parsed as int"):
             await enqueue_from_shell(client, "deploy", {}, {**texts, "count": "three"}, NO_OPTIONS)

@@ -26,14 +26,14 @@ def test_ui_serves_the_dashboard_and_logs_actions_until_ctrl_c() -> None:
                 headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
                 request = urllib.request.Request(f"{url}api/members", headers=headers)
                 with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
-                    assert [it["name"] for it in json.load(answer)["members"]] == ["one"]
-                asked = json.dumps({"task": "runAction", "params": {"action": "none"}}).encode()
-                request = urllib.request.Request(f"{url}api/enqueue", asked, headers)
+                    assert [member["name"] for member in json.load(answer)["members"]] == ["one"]
+                body = json.dumps({"task": "runAction", "params": {"action": "none"}}).encode()
+                request = urllib.request.Request(f"{url}api/enqueue", body, headers)
                 with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
                     assert len(json.load(answer)["done"]) == 32
                 ui.send_signal(signal.SIGINT)
-                _, said = ui.communicate(timeout=PATIENCE_S)
-                assert 'user=127.0.0.1 action=enqueue request={"task": "runAction"}' in said
+                _, stderr = ui.communicate(timeout=PATIENCE_S)
+                assert 'user=127.0.0.1 action=enqueue request={"task": "runAction"}' in stderr
                 assert ui.returncode == 0
             finally:
                 ui.kill()

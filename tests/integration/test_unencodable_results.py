@@ -62,6 +62,6 @@ def test_unencodable_return_annotation_logs_a_warning(caplog: pytest.LogCaptureF
     with caplog.at_level(logging.WARNING, "zhero"):
         for function in (numbers, sequence, either, anything, nothing, unknown, user, maybe):
             zhero.task(function)
-    told = [record.getMessage() for record in caplog.records]
-    assert [text.split(":")[0] for text in told] == ["! task numbers", "! task user", "! task maybe"]
-    assert "return type Iterator cannot be encoded" in told[0]
+    messages = [record.getMessage() for record in caplog.records]
+    assert [text.split(":")[0] for text in messages] == ["! task numbers", "! task user", "! task maybe"]
+    assert "return type Iterator cannot be encoded" in messages[0]

@@ -22,8 +22,8 @@ from zhero.errors import NotReached
 from .released import released_zhero
 
 CLUSTER = "versions-test"
-PATIENCE_S = 30.0
-MORE = """
+TIMEOUT_S = 30.0
+EXTRA_FIELDS_PATCH = """
 from zhero.codec import encodings, records
 
 # Imitate a later build of this protocol version: each record has two more fields, and each table one more column.
@@ -41,13 +41,13 @@ def table_with_more(*args):
 
 encodings._field_getter, encodings.table = rows_with_more, table_with_more
 """
-NEXT = """
+NEXT_VERSION_PATCH = """
 import zhero.codec.frames
 
 zhero.codec.frames.VERSION = 2
 zhero.codec.frames._HEADER = b"zh" + bytes([2])
 """
-BE_A_NODE = """
+NODE_PROGRAM = """
 import asyncio, logging, sys
 import zhero
 
@@ -77,9 +77,9 @@ async def double(number: int) -> int:
 
 
 @contextmanager
-def other_build(how: str) -> Generator[subprocess.Popen[str]]:
+def other_build(patch: str) -> Generator[subprocess.Popen[str]]:
     with subprocess.Popen(
-        [sys.executable, "-u", "-c", how + BE_A_NODE], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        [sys.executable, "-u", "-c", patch + NODE_PROGRAM], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as child:
         try:
             yield child
@@ -87,58 +87,60 @@ def other_build(how: str) -> Generator[subprocess.Popen[str]]:
             child.kill()
 
 
-async def told(child: subprocess.Popen[str], what: str) -> str:
+async def wait_for_output(child: subprocess.Popen[str], text: str) -> str:
     assert child.stdout is not None
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while line := await asyncio.to_thread(child.stdout.readline):
-            if what in line:
+            if text in line:
                 return line
-    raise AssertionError(f"the process exited without printing {what!r}")
+    raise AssertionError(f"the process exited without printing {text!r}")
 
 
-def go(work: Any) -> None:
-    asyncio.run(asyncio.wait_for(work, 3 * PATIENCE_S))
+def run(work: Any) -> None:
+    asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
 
 
 def test_later_build_with_extra_fields_joins_and_runs_jobs() -> None:
     async def work() -> None:
         async with zhero.Node([], cluster=CLUSTER, name="one", profile="fast", workers=0) as one:
-            with other_build(MORE) as child:
-                await told(child, "members 2")
+            with other_build(EXTRA_FIELDS_PATCH) as child:
+                await wait_for_output(child, "members 2")
                 jobs = await one.enqueue_many("double", [{"number": number} for number in range(200)])
-                assert [await job.result(PATIENCE_S) for job in jobs] == [2 * number for number in range(200)]
-                assert not {why for why in (await one.stats()).dropped if "Wire" in why}
+                assert [await job.result(TIMEOUT_S) for job in jobs] == [2 * number for number in range(200)]
+                assert not {reason for reason in (await one.stats()).dropped if "Wire" in reason}
 
-    go(work())
+    run(work())
 
 
 def test_next_protocol_version_is_refused_and_both_nodes_log_why(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="one", profile="fast") as one:
-            with other_build(NEXT) as child:
-                why = await told(child, "rejected by peer")
-                assert "protocol version 1, but this process supports 2" in why or "uses protocol version 2" in why
-                async with asyncio.timeout(PATIENCE_S):  # Either node may detect the mismatch first.
+            with other_build(NEXT_VERSION_PATCH) as child:
+                reason = await wait_for_output(child, "rejected by peer")
+                assert (
+                    "protocol version 1, but this process supports 2" in reason or "uses protocol version 2" in reason
+                )
+                async with asyncio.timeout(TIMEOUT_S):  # Either node may detect the mismatch first.
                     while "version" not in caplog.text or "WireVersion" not in (await one.stats()).dropped:
                         await asyncio.sleep(0.05)
                 assert len(one.members()) == 1
-                assert await (await double.on(one).enqueue(number=21)).result(PATIENCE_S) == 42
+                assert await (await double.on(one).enqueue(number=21)).result(TIMEOUT_S) == 42
 
-    go(work())
+    run(work())
 
 
 def test_client_error_names_the_nodes_protocol_version() -> None:
     async def work() -> None:
-        with other_build(NEXT) as child:
-            await told(child, "members 1")
+        with other_build(NEXT_VERSION_PATCH) as child:
+            await wait_for_output(child, "members 1")
             with pytest.raises(NotReached, match=r"version 1, but this process supports 2|uses protocol version 2"):
                 async with zhero.Client(CLUSTER):
                     pass
 
-    go(work())
+    run(work())
 
 
-MINUTELY = """
+CRON_PROGRAM = """
 import logging, sys
 import zhero
 
@@ -161,7 +163,7 @@ node.stop()
 """
 
 
-class Member:
+class NodeProcess:
     """A node in a child process, and its output.
 
     Args:
@@ -170,7 +172,7 @@ class Member:
 
     def __init__(self, stack: ExitStack, folder: Path, *words: str, **variables: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-u", "-c", MINUTELY, *words],
+            [sys.executable, "-u", "-c", CRON_PROGRAM, *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -190,66 +192,66 @@ class Member:
         for line in self.process.stdout:
             self.lines.append(line.rstrip())
 
-    def has_said(self, what: str, after: int = 0) -> None:
+    def wait_for_line(self, prefix: str, after: int = 0) -> None:
         """Wait for an output line that starts with `prefix`."""
-        deadline = time.monotonic() + PATIENCE_S
-        while not any(line.startswith(what) for line in self.lines[after:]):
-            assert time.monotonic() < deadline, (what, self.lines)
+        deadline = time.monotonic() + TIMEOUT_S
+        while not any(line.startswith(prefix) for line in self.lines[after:]):
+            assert time.monotonic() < deadline, (prefix, self.lines)
             time.sleep(0.02)
 
     @property
-    def rounds(self) -> list[int]:
+    def occurrences(self) -> list[int]:
         return [int(line.split()[1]) for line in self.lines if line.startswith("occurrence ")]
 
 
 def test_member_without_cron_support_preserves_cron_schedules(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
     with ExitStack() as stack:
-        first = Member(stack, tmp_path, "first", "cron")
-        first.has_said("occurrence")
-        old = Member(stack, tmp_path, "old", **released)
-        first.has_said("· member joined node=old")
+        first = NodeProcess(stack, tmp_path, "first", "cron")
+        first.wait_for_line("occurrence")
+        old = NodeProcess(stack, tmp_path, "old", **released)
+        first.wait_for_line("· member joined node=old")
         for _ in range(3):  # Let the old member replicate the schedule.
-            first.has_said("occurrence", after=len(first.lines))
+            first.wait_for_line("occurrence", after=len(first.lines))
         first.process.kill()
-        old.has_said("· owner old")
-        last = Member(stack, tmp_path, "last", "cron")
-        last.has_said("· member joined node=old")
+        old.wait_for_line("· owner old")
+        last = NodeProcess(stack, tmp_path, "last", "cron")
+        last.wait_for_line("· member joined node=old")
         assert old.process.stdin is not None
         old.process.stdin.close()
-        last.has_said("occurrence")
-        last.has_said("occurrence", after=len(last.lines))
-        cut = first.rounds[-1:]  # The kill may have come before this run's finish was replicated.
-        rounds = first.rounds + [it for it in last.rounds if it not in cut]
-        assert rounds == sorted(set(rounds))
+        last.wait_for_line("occurrence")
+        last.wait_for_line("occurrence", after=len(last.lines))
+        cut = first.occurrences[-1:]  # The kill may have come before this run's finish was replicated.
+        occurrences = first.occurrences + [number for number in last.occurrences if number not in cut]
+        assert occurrences == sorted(set(occurrences))
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
 def test_old_owner_allows_pauses_but_not_runtime_schedules(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
 
-    async def work(old: Member) -> None:
+    async def work(old: NodeProcess) -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="new", profile="fast", data_dir="none") as node:
-            await asyncio.to_thread(old.has_said, "· joined new")
+            await asyncio.to_thread(old.wait_for_line, "· joined new")
             assert await node.pause("double") == []
             job = await node.enqueue("double", {"number": 21})
             assert (await node.job(job.id)).state == "ready"
             await node.resume("double")
-            assert await job.result(PATIENCE_S) == 42
+            assert await job.result(TIMEOUT_S) == 42
             with pytest.raises(zhero.ParamsInvalid, match=r"runs zhero 0\.1\.0, .*: upgrade it first"):
                 await node.plan("often", "double", {"number": 1}, frequency=1000)
             assert old.process.stdin is not None
             old.process.stdin.close()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not node.is_owner:
                     await asyncio.sleep(0.05)
             await node.plan("often", "double", {"number": 1}, frequency=1000)
             assert [plan.name for plan in await node.plans()] == ["often"]
 
     with ExitStack() as stack:
-        old = Member(stack, tmp_path, "old", **released)
-        old.has_said("· owner old")
-        go(work(old))
+        old = NodeProcess(stack, tmp_path, "old", **released)
+        old.wait_for_line("· owner old")
+        run(work(old))
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
@@ -264,27 +266,27 @@ async def requested_by() -> str:
 def test_jobs_with_carried_headers_run_beside_an_old_member(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
 
-    async def work(old: Member) -> None:
+    async def work(old: NodeProcess) -> None:
         tasks, carry = [requested_by], zhero.Carry(REQUEST)
         async with zhero.Node(
             tasks, cluster=CLUSTER, name="new", profile="fast", data_dir="none", middleware=[carry]
         ) as node:
-            await asyncio.to_thread(old.has_said, "· joined new")
+            await asyncio.to_thread(old.wait_for_line, "· joined new")
             REQUEST.set("17")
             jobs = [await requested_by.enqueue() for _ in range(20)]  # The old member is their backup.
-            assert {await job.result(PATIENCE_S) for job in jobs} == {"17"}
+            assert {await job.result(TIMEOUT_S) for job in jobs} == {"17"}
             for delay_s in (0.01, 60):  # The old member is their primary.
                 jobs.append(await requested_by.options(run_in=delay_s).enqueue())
-            assert await jobs[-2].result(PATIENCE_S) in ("", "17")
+            assert await jobs[-2].result(TIMEOUT_S) in ("", "17")
             assert old.process.stdin is not None
             old.process.stdin.close()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not node.is_owner:
                     await asyncio.sleep(0.05)
             assert (await jobs[-1].view()).state == "delayed"
 
     with ExitStack() as stack:
-        old = Member(stack, tmp_path, "old", **released)
-        old.has_said("· owner old")
-        go(work(old))
+        old = NodeProcess(stack, tmp_path, "old", **released)
+        old.wait_for_line("· owner old")
+        run(work(old))
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]

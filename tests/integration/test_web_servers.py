@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.integration.test_django import project  # noqa: F401
-from tests.integration.web_server import PATIENCE_S, environment, until
+from tests.integration.web_server import TIMEOUT_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +81,7 @@ def free_port():
 def request(port, path, method="GET", *, token=None, headers=None, body=None):
     """Return the response, with its body in `text`."""
     headers = {**(headers or {}), **({"Authorization": f"Bearer {token}"} if token else {})}
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)) as connection:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
         connection.request(method, f"/jobs/{path}", body, headers)
         response = connection.getresponse()
         response.text = response.read().decode()
@@ -102,7 +102,7 @@ def running(folder, port, command, **variables):
         until(is_ready)
         yield
         server.terminate()
-        server.wait(PATIENCE_S)
+        server.wait(TIMEOUT_S)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(server.pid, signal.SIGKILL)
@@ -120,7 +120,7 @@ def application(folder, server):
 
 def print_token(folder):
     command = [sys.executable, "-m", "zhero", "ui", "--print-token"]
-    return subprocess.check_output(command, cwd=folder, env=environment(folder), text=True, timeout=PATIENCE_S).strip()
+    return subprocess.check_output(command, cwd=folder, env=environment(folder), text=True, timeout=TIMEOUT_S).strip()
 
 
 def statuses_of_both_workers(port, **options):

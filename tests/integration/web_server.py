@@ -14,14 +14,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-PATIENCE_S = 60
-LISTENS = re.compile(r"http://127\.0\.0\.1:(\d+)")
+TIMEOUT_S = 60
+LISTENING_LINE = re.compile(r"http://127\.0\.0\.1:(\d+)")
 """The pattern of the line that a server logs when it is listening."""
 
 
 def until(condition: Callable[[], Any]) -> Any:
     """Poll a condition and return its first true value. Fail after `TIMEOUT_S`."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not (found := condition()):
         assert time.monotonic() < deadline
         time.sleep(0.05)
@@ -47,7 +47,7 @@ def served(folder: Path, *command: str) -> Iterator[Callable[..., Any]]:
             [sys.executable, "-m", *command], cwd=folder, env=environment(folder), stderr=output, start_new_session=True
         )
     try:
-        port = until(lambda: LISTENS.search(log.read_text()))[1]
+        port = until(lambda: LISTENING_LINE.search(log.read_text()))[1]
 
         def ask(path: str, method: str = "GET", post: object = None) -> Any:
             data = None if post is None else json.dumps(post).encode()
@@ -57,11 +57,11 @@ def served(folder: Path, *command: str) -> Iterator[Callable[..., Any]]:
                 {"content-type": "application/json"},
                 method=method if data is None else "POST",
             )
-            with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
                 text = answer.read().decode()
             return text if answer.headers["content-type"].startswith("text/event-stream") else json.loads(text)
 
         yield ask
     finally:
         server.terminate()
-        server.wait(PATIENCE_S)
+        server.wait(TIMEOUT_S)

@@ -74,7 +74,7 @@ def forget_the_rest_of_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms:
 
 
 def lose_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms: int) -> None:
-    task, _ = plans.rounds.get(job, ("", 0))
+    task, _ = plans.occurrences.get(job, ("", 0))
     ended(plans, job, at_ms)
     if task == "tick":
         plans.schedules[task].due_at_ms = 1 << 60
