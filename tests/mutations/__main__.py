@@ -21,8 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from .lines import LINES, ROOT, changed
-from .methods import METHODS, scene_of
+from .lines import LINES, ROOT, mutated_source
+from .methods import METHODS, scenario_of
 
 SEEDS = 200
 TRIAL_S = 1_200.0
@@ -32,7 +32,7 @@ MUTATIONS = [*METHODS, *LINES]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class TrialOutput:
     """The output of one trial process: the first failing seed or None, its violation, and the CPU time."""
 
     seed: int | None
@@ -41,50 +41,50 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
+class MutationResult:
     """The result for one mutation. `seed` is the seed that caught it, or None if it survived."""
 
-    what: str
+    name: str
     seed: int | None
-    said: str
+    message: str
     cpu_s: float
 
     def lines(self, seeds_count: int) -> Iterator[str]:
-        came = f"caught by seed {self.seed}" if self.seed is not None else f"survived {seeds_count} seeds"
-        promise = f"{LINES[self.what].promise}: " if self.what in LINES else ""
-        yield f"{came:<20} {self.cpu_s:6.1f} s   {promise}{self.what}"
-        if self.said:
-            yield f"    {self.said}"
+        outcome = f"caught by seed {self.seed}" if self.seed is not None else f"survived {seeds_count} seeds"
+        guarantee = f"{LINES[self.name].guarantee}: " if self.name in LINES else ""
+        yield f"{outcome:<20} {self.cpu_s:6.1f} s   {guarantee}{self.name}"
+        if self.message:
+            yield f"    {self.message}"
 
 
-def look(what: str, scene: str, first: int, last: int) -> Found:
+def find_seed(name: str, scenario: str, first: int, last: int) -> TrialOutput:
     """Search for a failing seed in a subprocess, with the named mutation applied. An empty name applies none.
 
     Raises:
         ChildProcessError: The subprocess crashed.
         subprocess.TimeoutExpired: The subprocess took longer than `TRIAL_S`.
     """
-    command = [sys.executable, "-m", "tests.mutations.trial", what, scene, str(first), str(last)]
+    command = [sys.executable, "-m", "tests.mutations.trial", name, scenario, str(first), str(last)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TRIAL_S)
     if done.returncode:
         raise ChildProcessError((done.stderr.strip() or "?").splitlines()[-1])
-    return Found(**json.loads(done.stdout.splitlines()[-1]))
+    return TrialOutput(**json.loads(done.stdout.splitlines()[-1]))
 
 
-def tried(what: str, seeds_count: int) -> Tried:
+def try_mutation(name: str, seeds_count: int) -> MutationResult:
     """Search for the first seed that fails with the mutation and passes without it."""
-    scene = LINES[what].scene if what in LINES else scene_of(what)
+    scenario = LINES[name].scenario if name in LINES else scenario_of(name)
     first, cpu_s = 0, 0.0
     while True:
         try:
-            found = look(what, scene, first, seeds_count)
+            found = find_seed(name, scenario, first, seeds_count)
             cpu_s += found.cpu_s
             if found.seed is None:
-                return Tried(what, None, "", cpu_s)
-            if look("", scene, found.seed, found.seed + 1).seed is None:
-                return Tried(what, found.seed, found.violation, cpu_s)
+                return MutationResult(name, None, "", cpu_s)
+            if find_seed("", scenario, found.seed, found.seed + 1).seed is None:
+                return MutationResult(name, found.seed, found.violation, cpu_s)
         except (ChildProcessError, subprocess.TimeoutExpired) as error:
-            return Tried(what, None, f"broke the simulator: {error}", cpu_s)
+            return MutationResult(name, None, f"broke the simulator: {error}", cpu_s)
         first = found.seed + 1
 
 
@@ -98,17 +98,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("what", nargs="*", metavar="name", help="mutations to try (default: all)")
     options = parser.parse_args(arguments)
-    unknown = [what for what in options.what if what not in MUTATIONS]
+    unknown = [name for name in options.what if name not in MUTATIONS]
     if unknown or options.seeds < 1 or options.jobs < 1:
         parser.error(f"unknown mutation {unknown[0]!r}" if unknown else "--seeds and --jobs must be at least 1")
     chosen: list[str] = options.what or MUTATIONS
-    for what in LINES.keys() & chosen:
-        changed(LINES[what])
+    for name in LINES.keys() & chosen:
+        mutated_source(LINES[name])
     survived = 0
     with ThreadPoolExecutor(options.jobs) as pool:
-        for it in pool.map(partial(tried, seeds_count=options.seeds), chosen):
-            survived += it.seed is None
-            print("\n".join(it.lines(options.seeds)), flush=True)
+        for result in pool.map(partial(try_mutation, seeds_count=options.seeds), chosen):
+            survived += result.seed is None
+            print("\n".join(result.lines(options.seeds)), flush=True)
     print(f"{len(chosen) - survived} of {len(chosen)} caught")
     return 1 if survived else 0
 

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LineMutation:
     """A mutation that replaces one piece of source code.
 
     Attributes:
@@ -32,76 +32,76 @@ class Line:
         scenario: The name of the scenario in which the mutation is tried.
     """
 
-    promise: str
+    guarantee: str
     file: str
     old: str
     new: str
-    scene: str = "hard"
+    scenario: str = "hard"
 
 
-LINES: dict[str, Line] = {
+LINES: dict[str, LineMutation] = {
     # --- P1: an accepted job is never lost ---
-    "an ack counts for later entries too": Line(
+    "an ack counts for later entries too": LineMutation(
         "P1",
         "replication.home",
         "backup.acked_index = message.last_index",
         "backup.acked_index = log.last_index",
         "far",
     ),
-    "a snapshot chunk is not applied": Line(
+    "a snapshot chunk is not applied": LineMutation(
         "P1", "replication.backup", "replica.shard.import_chunk(message.chunk)", "pass", "deaths"
     ),
-    "entries are not applied to a replica": Line(
+    "entries are not applied to a replica": LineMutation(
         "P1", "replication.backup", "            replica.shard.apply(entry)", "            pass", "deaths"
     ),
-    "a dead backup still counts": Line(
+    "a dead backup still counts": LineMutation(
         "P1",
         "replication.home",
         "gone = [incarnation for incarnation in backups if incarnation not in self._member_list]",
         "gone = []",
     ),
-    "a takeover merges no jobs": Line(
+    "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.takeover",
         "shard_import.job_count += merge(shard_import.target, chunk.shifted(shard_import.clock_offset_ms), shard_import.shard_id, now_ms, is_source_current=is_source_current)",
         "pass",
         "deaths",
     ),
-    "the best replica does not take over": Line(
+    "the best replica does not take over": LineMutation(
         "P1",
         "failover.takeover",
         "            if winner == self._member_list.local.incarnation:",
         "            if False:",
         "deaths",
     ),
-    "a handoff chunk is dropped": Line(
+    "a handoff chunk is dropped": LineMutation(
         "P1", "failover.transfer", "            merge(target, chunk, shard_id, now_ms)", "            pass", "calm"
     ),
-    "the jobs of a dead worker are not requeued": Line(
+    "the jobs of a dead worker are not requeued": LineMutation(
         "P1", "failover.reconcile", "        log.append(Orphaned(requeued, killed))", "        pass", "deaths"
     ),
-    "an enqueue is accepted before it is replicated": Line(
+    "an enqueue is accepted before it is replicated": LineMutation(
         "P1",
         "replication.log",
         "return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index",
         "return True",
         "far",
     ),
-    "a job starts before it is replicated": Line(
+    "a job starts before it is replicated": LineMutation(
         "P1",
         "replication.log",
         "self.shard.release_committed(self.commit_index)",
         "self.shard.release_committed(lambda replica_count: self.shard.last_index)",
         "far",
     ),
-    "a dead primary triggers no takeover": Line(
+    "a dead primary triggers no takeover": LineMutation(
         "P1",
         "failover.takeover",
         "            for shard_id in self._replicas.shards_of(incarnation):\n                self.start(shard_id, now_ms)",
         "            pass",
         "deaths",
     ),
-    "a promoted backup imports no jobs": Line(
+    "a promoted backup imports no jobs": LineMutation(
         "P1",
         "failover.transfer",
         "chain(export_all(self.replica), (export_schedules(self.replica),))",
@@ -109,144 +109,144 @@ LINES: dict[str, Line] = {
         "calm",
     ),
     # --- P2: without a fault, every job starts once ---
-    "a recovery query gets an empty reply": Line(
+    "a recovery query gets an empty reply": LineMutation(
         "P2", "dispatch.loans", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
     ),
-    "a recovery query omits the local assignments": Line(
+    "a recovery query omits the local assignments": LineMutation(
         "P2",
         "failover.census",
         "query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)",
         "query.assignments[self._member_list.local.incarnation] = []",
         "deaths",
     ),
-    "a report is forgotten before it is acknowledged": Line(
+    "a report is forgotten before it is acknowledged": LineMutation(
         "P2", "dispatch.loans", "                self._unacked[report.job] = assignment", "                pass", "far"
     ),
-    "an at-most-once job is requeued": Line(
+    "an at-most-once job is requeued": LineMutation(
         "P2",
         "failover.reconcile",
         "        if record.header.once or record.target == incarnation or is_superseded",
         "        if record.target == incarnation or is_superseded",
         "deaths",
     ),
-    "returning an unstarted job costs an attempt": Line(
+    "returning an unstarted job costs an attempt": LineMutation(
         "P2", "jobs.shard", "            record.attempt -= 1\n", "", "calm"
     ),
-    "a node with unconfirmed membership starts jobs": Line(
+    "a node with unconfirmed membership starts jobs": LineMutation(
         "P2",
         "engine",
         "self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed",
         "self._dispatcher.is_unconfirmed = False",
     ),
-    "an owner resumes immediately after a blocked loop": Line(
+    "an owner resumes immediately after a blocked loop": LineMutation(
         "P2", "failover.placement", "        self.rejoin.verify_ownership(now_ms)", "        pass", "late"
     ),
-    "the runs of a rejoined worker are started again": Line(
+    "the runs of a rejoined worker are started again": LineMutation(
         "P2",
         "failover.placement",
         "                reassign_after_rejoin(log, incarnation, current)",
         "                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))",
     ),
     # --- P3: no job starts early ---
-    "a takeover uses the wrong clock offset": Line(
+    "a takeover uses the wrong clock offset": LineMutation(
         "P3", "failover.takeover", "chunk.shifted(shard_import.clock_offset_ms)", "chunk.shifted(-20_000)"
     ),
-    "a promoted backup uses the wrong clock offset": Line(
+    "a promoted backup uses the wrong clock offset": LineMutation(
         "P3", "failover.transfer", "(chunk.shifted(self.clock_offset_ms) for", "(chunk.shifted(-20_000) for", "calm"
     ),
     # --- P4: one occurrence per period ---
-    "an occurrence number is reused": Line(
+    "an occurrence number is reused": LineMutation(
         "P4",
         "dispatch.scheduler",
         "        number = schedule.number + 1\n        due_at_ms = 0",
         "        number = schedule.number + (schedule.number % 4 > 0)\n        due_at_ms = 0",
     ),
-    "merging two schedules keeps the lower number": Line(
+    "merging two schedules keeps the lower number": LineMutation(
         "P4", "failover.reconcile", "max(local.number, schedule.number)", "min(local.number, schedule.number)"
     ),
-    "schedules are not taken over": Line(
+    "schedules are not taken over": LineMutation(
         "P4", "failover.takeover", "chain(export_all(shard), (export_schedules(shard),))", "export_all(shard)", "deaths"
     ),
-    "a cron time is skipped after each occurrence": Line(
+    "a cron time is skipped after each occurrence": LineMutation(
         "P4",
         "dispatch.timetable",
         "self.schedule_after(spec, latest or done_until_ms, now_ms)",
         "self.schedule_after(spec, self._calendar.next_time(spec, latest or done_until_ms) or done_until_ms, now_ms)",
         "calendar",
     ),
-    "a cron occurrence does not wait for the previous one": Line(
+    "a cron occurrence does not wait for the previous one": LineMutation(
         "P4",
         "dispatch.timetable",
         'next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None',
         "next_time_ms = calendar.next_time(spec, latest)",
         "calendar",
     ),
-    "cron uses the engine clock as the wall clock": Line(
+    "cron uses the engine clock as the wall clock": LineMutation(
         "P4", "dispatch.timetable", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
     ),
     # --- P5: a broadcast runs on each member ---
-    "a broadcast omits a member": Line(
+    "a broadcast omits a member": LineMutation(
         "P5",
         "dispatch.fanout",
         "(targets if can_run else skipped).append(incarnation)",
         "(targets if can_run and not targets else skipped).append(incarnation)",
         "calm",
     ),
-    "a broadcast does not finish with its last child job": Line(
+    "a broadcast does not finish with its last child job": LineMutation(
         "P5", "dispatch.fanout", "if children is not None and not children.pending:", "if False:", "calm"
     ),
     # --- P6: the cluster recovers by itself ---
-    "two owners meet, and neither steps down": Line(
+    "two owners meet, and neither steps down": LineMutation(
         "P6", "failover.owner", "transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)", "pass"
     ),
-    "a new owner does not announce itself": Line(
+    "a new owner does not announce itself": LineMutation(
         "P6",
         "failover.owner",
         "            self.announce()\n        self._needs_announcement = False",
         "            pass\n        self._needs_announcement = False",
     ),
-    "a returning primary sends no recovery query": Line(
+    "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
         "self._queries.start(shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, next_index)",
         "pass",
     ),
-    "a shard stays frozen after a failed handoff": Line(
+    "a shard stays frozen after a failed handoff": LineMutation(
         "P6",
         "failover.transfer",
         "handoff = self._outgoing.pop(shard_id)\n        handoff.log.is_frozen = False\n",
         "handoff = self._outgoing.pop(shard_id)\n",
     ),
-    "the ranking of owners is reversed": Line(
+    "the ranking of owners is reversed": LineMutation(
         "P6",
         "failover.owner",
         "return self._rank(shard_id) < self._rank(other)",
         "return self._rank(shard_id) > self._rank(other)",
     ),
-    "a window update is not sent": Line(
+    "a window update is not sent": LineMutation(
         "P6",
         "dispatch.loans",
         "                self._outbox.send_reliable(primary, WindowUpdate(None))",
         "                pass",
         "calm",
     ),
-    "a lost assignment is never checked": Line(
+    "a lost assignment is never checked": LineMutation(
         "P6", "dispatch.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
     ),
-    "a takeover does not requeue the jobs of dead workers": Line(
+    "a takeover does not requeue the jobs of dead workers": LineMutation(
         "P6",
         "failover.takeover",
         "        self.requeue_orphans(target, now_ms)\n        if moved.into == shard_id:",
         "        if moved.into == shard_id:",
     ),
-    "a successor does not announce that a shard moved": Line(
+    "a successor does not announce that a shard moved": LineMutation(
         "P6",
         "failover.transfer",
         "            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))",
         "            pass",
         "calm",
     ),
-    "a successor does not confirm a handoff": Line(
+    "a successor does not confirm a handoff": LineMutation(
         "P6",
         "failover.transfer",
         "            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
@@ -254,53 +254,53 @@ LINES: dict[str, Line] = {
         "calm",
     ),
     # --- P7: replies are true ---
-    "a replication timeout gets no reply": Line(
+    "a replication timeout gets no reply": LineMutation(
         "P7", "api.calls", 'self.reply(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
     ),
-    "a member that died during a query is not named": Line(
+    "a member that died during a query is not named": LineMutation(
         "P7",
         "api.gather",
         "query.unreachable.append(query.awaiting.pop(incarnation))",
         "query.awaiting.pop(incarnation)",
         "deaths",
     ),
-    "an unknown job is reported as cancelled": Line(
+    "an unknown job is reported as cancelled": LineMutation(
         "P7",
         "api.routing",
         "self._reply(request.caller, ActionResult(False))",
         "self._reply(request.caller, ActionResult(True))",
     ),
-    "waiters are dropped when a job moves": Line(
+    "waiters are dropped when a job moves": LineMutation(
         "P7", "api.calls", "self._ask_home(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
     ),
     # --- limits ---
-    "an assignment needs no free permit": Line(
+    "an assignment needs no free permit": LineMutation(
         "P3", "jobs.limited", "if full_pool is None and not pool.has_permit(job, self._now_ms):", "if False:", "limited"
     ),
-    "a job that waits for a retry is overtaken": Line(
+    "a job that waits for a retry is overtaken": LineMutation(
         "P3", "jobs.limited", "if will_retry and pool.limit.in_order:", "if False:", "limited"
     ),
-    "a released permit is not reused": Line(
+    "a released permit is not reused": LineMutation(
         "P1", "jobs.limited", "            self._admit_waiting(pool)", "            pass", "limited"
     ),
-    "rate limits are not enforced": Line(
+    "rate limits are not enforced": LineMutation(
         "P3", "jobs.places", "self.next_start_us = self._base_us(now_ms) + self.interval_us", "pass", "limited"
     ),
-    "a new owner loses the rate limiter state": Line(
+    "a new owner loses the rate limiter state": LineMutation(
         "P3", "jobs.limited", "pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)", "pass", "limited"
     ),
     # --- workflows ---
-    "a step does not wait for its dependencies": Line(
+    "a step does not wait for its dependencies": LineMutation(
         "P3", "dispatch.graph", "if dependent and not needs:", "if dependent and number:", "flowing"
     ),
-    "a workflow misses the success of a step": Line(
+    "a workflow misses the success of a step": LineMutation(
         "P1",
         "jobs.shard",
         "        self.steps.update(record)\n        snapshot = JobRecord(",
         "        snapshot = JobRecord(",
         "flowing",
     ),
-    "a failed workflow never finishes": Line(
+    "a failed workflow never finishes": LineMutation(
         "P1",
         "dispatch.flows",
         "                self._fail(log, flow, graph, now_ms)",
@@ -310,27 +310,27 @@ LINES: dict[str, Line] = {
 }
 
 
-class NoLonger(LookupError):
+class OutdatedMutation(LookupError):
     """An error raised when a mutation no longer matches the code."""
 
 
-def changed(it: Line) -> tuple[Path, str]:
+def mutated_source(mutation: LineMutation) -> tuple[Path, str]:
     """Return the path of the mutated file and its mutated source.
 
     Raises:
         OutdatedMutation: The text to replace does not occur exactly once.
     """
-    file = ROOT / "zhero" / "core" / f"{it.file.replace('.', '/')}.py"
+    file = ROOT / "zhero" / "core" / f"{mutation.file.replace('.', '/')}.py"
     text = file.read_text(encoding="utf-8") if file.exists() else ""
-    count = text.count(it.old)
+    count = text.count(mutation.old)
     if count != 1:
-        raise NoLonger(
-            f"mutation no longer applies: {it.old.strip()!r} occurs {count} times in zhero/core/{it.file}.py"
+        raise OutdatedMutation(
+            f"mutation no longer applies: {mutation.old.strip()!r} occurs {count} times in zhero/core/{mutation.file}.py"
         )
-    return file, text.replace(it.old, it.new)
+    return file, text.replace(mutation.old, mutation.new)
 
 
-class _Broken(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+class _MutatingImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """An import hook that loads one module from mutated source."""
 
     def __init__(self, name: str, file: Path, text: str) -> None:
@@ -347,9 +347,9 @@ class _Broken(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         exec(compile(self._text, str(self._file), "exec"), module.__dict__)
 
 
-def break_it(it: Line) -> None:
+def install_mutation(mutation: LineMutation) -> None:
     """Make the next import of the module use the mutated source. The module must not have been imported yet."""
-    file, text = changed(it)
-    name = f"zhero.core.{it.file}"
+    file, text = mutated_source(mutation)
+    name = f"zhero.core.{mutation.file}"
     assert name not in sys.modules, f"{name} is already imported"
-    sys.meta_path.insert(0, _Broken(name, file, text))
+    sys.meta_path.insert(0, _MutatingImporter(name, file, text))

@@ -37,12 +37,12 @@ from zhero.core.schema.values import SUCCEEDED, MemberState, MemberUpdate, Probe
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
-def wrap(where: type, name: str, change: Callable[..., Any]) -> Patch:
+def wrap(owner_class: type, name: str, change: Callable[..., Any]) -> Patch:
     """Return a patch that replaces a method with `change(original, self, *arguments)`."""
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        original = getattr(where, name)
-        monkeypatch.setattr(where, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
+        original = getattr(owner_class, name)
+        monkeypatch.setattr(owner_class, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
 
     return patch
 
@@ -51,50 +51,50 @@ def lose_the_last_of_a_batch(put: Any, shard: Shard, entry: Any) -> None:
     put(shard, replace(entry, jobs=entry.jobs[:-1]) if len(entry.jobs) > 1 else entry)
 
 
-def drop_what_ended(append: Any, log: ShardLog, entry: Any) -> None:
+def drop_done_entries(append: Any, log: ShardLog, entry: Any) -> None:
     if type(entry).__name__ != "Done" or log.last_index % 7:
         append(log, entry)
 
 
-def spoil_params(take: Any, loans: Assignments, shard_id: Any, runs: Any) -> None:
-    take(loans, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
+def corrupt_params(take: Any, assignments: Assignments, shard_id: Any, runs: Any) -> None:
+    take(assignments, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
-def forget_to_number(lend: Any, shard: Shard, entry: Assigned) -> None:
-    lend(shard, entry)
+def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
+    assign(shard, entry)
     for job in entry.jobs:
         shard.records[job].attempt -= 1
 
 
-def forget_the_rest_of_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms: int) -> None:
-    due_at_ms = {task: plan.due_at_ms for task, plan in plans.schedules.items()}
-    ended(plans, job, at_ms)
-    for task, plan in plans.schedules.items():
-        plan.due_at_ms = due_at_ms[task]
+def skip_schedule_delay(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
+    due_at_ms = {task: schedule_state.due_at_ms for task, schedule_state in schedules.schedules.items()}
+    ended(schedules, job, at_ms)
+    for task, schedule_state in schedules.schedules.items():
+        schedule_state.due_at_ms = due_at_ms[task]
 
 
-def lose_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms: int) -> None:
-    task, _ = plans.occurrences.get(job, ("", 0))
-    ended(plans, job, at_ms)
+def lose_a_schedule(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
+    task, _ = schedules.occurrences.get(job, ("", 0))
+    ended(schedules, job, at_ms)
     if task == "tick":
-        plans.schedules[task].due_at_ms = 1 << 60
+        schedules.schedules[task].due_at_ms = 1 << 60
 
 
-def double_a_round(advance: Any, schedule: Scheduler, plan: Any, now_ms: int) -> None:
-    advance(schedule, plan, now_ms)
-    if plan.is_waiting:
-        advance(schedule, plan, now_ms)
+def duplicate_occurrence(advance: Any, schedule: Scheduler, schedule_state: Any, now_ms: int) -> None:
+    advance(schedule, schedule_state, now_ms)
+    if schedule_state.is_waiting:
+        advance(schedule, schedule_state, now_ms)
 
 
 def stop_nothing(stop: Any, schedule: Scheduler, task: str, why: str) -> bool:
     return task in schedule._schedules
 
 
-def count_every_missed_period(advance: Any, schedule: Scheduler, plan: Any, now_ms: int) -> None:
-    due_at_ms = plan.due_at_ms
-    advance(schedule, plan, now_ms)
-    if plan.is_waiting:
-        plan.due_at_ms = due_at_ms + plan.frequency_ms
+def count_every_missed_period(advance: Any, schedule: Scheduler, schedule_state: Any, now_ms: int) -> None:
+    due_at_ms = schedule_state.due_at_ms
+    advance(schedule, schedule_state, now_ms)
+    if schedule_state.is_waiting:
+        schedule_state.due_at_ms = due_at_ms + schedule_state.frequency_ms
 
 
 def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jobs: Any) -> None:
@@ -102,16 +102,16 @@ def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jo
         queue.push_front(task, priority, job)
 
 
-def never_claim_the_lower(order: Any, queue: ReadyQueue) -> Any:
+def starve_lower_priorities(order: Any, queue: ReadyQueue) -> Any:
     return order(queue)[:1]
 
 
-def cancel_what_runs(cancel: Any, calls: JobCalls, asker: Any, call: Any, now_ms: int) -> None:
+def report_running_as_cancelled(cancel: Any, calls: JobCalls, caller: Any, call: Any, now_ms: int) -> None:
     log = calls._shards.find_job(call.job)
     if log is not None and call.job in log.shard.records:
-        calls._outbox.reply(asker, ActionResult(True))
+        calls._outbox.reply(caller, ActionResult(True))
     else:
-        cancel(calls, asker, call, now_ms)
+        cancel(calls, caller, call, now_ms)
 
 
 def accept_without_keeping(put: Any, admission: Admission, shard_id: Any, call: Any, now_ms: int) -> Any:
@@ -121,7 +121,7 @@ def accept_without_keeping(put: Any, admission: Admission, shard_id: Any, call: 
     return Accepted([job for job, _ in call.jobs]), 0
 
 
-def lend_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
+def assign_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
     return int(room(dispatcher, row)) + 1
 
 
@@ -130,7 +130,7 @@ def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
     shard._apply_dead_letter_removed(DeadLetterRemoved(entry.job))
 
 
-def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
+def hide_entry_from_replica(append: Any, log: ShardLog, entry: Any) -> None:
     if isinstance(entry, ScheduleSet) and entry.task == "clock" and log.last_index > 20:
         log.on_append, tap = None, log.on_append
         append(log, entry)
@@ -139,102 +139,106 @@ def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
         append(log, entry)
 
 
-def refute_nothing(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, now_ms: int) -> None:
-    if told.state is not MemberState.SUSPECT:
-        hear(swim, sender, told, now_ms)
+def refute_nothing(original: Any, swim: Swim, sender: Any, update: MemberUpdate, now_ms: int) -> None:
+    if update.state is not MemberState.SUSPECT:
+        original(swim, sender, update, now_ms)
 
 
-def accept_an_old_life(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, better: Any, now_ms: int) -> None:
-    swim._member_list.departed.pop(told.member.incarnation, None)
-    hear(swim, sender, told, better, now_ms)
+def accept_an_old_incarnation(
+    original: Any, swim: Swim, sender: Any, update: MemberUpdate, better: Any, now_ms: int
+) -> None:
+    swim._member_list.departed.pop(update.member.incarnation, None)
+    original(swim, sender, update, better, now_ms)
 
 
-def take_it_twice(receive: Any, link: Link, frame: Frame, now_ms: int) -> Any:
+def deliver_twice(receive: Any, link: Link, frame: Frame, now_ms: int) -> Any:
     fresh = receive(link, frame, now_ms)
     return fresh or frame.reliable
 
 
-def say_it_once(pack: Any, link: Link, peer: Any, session: Any, loose: Any, now_ms: int) -> None:
+def never_resend(pack: Any, link: Link, peer: Any, session: Any, loose: Any, now_ms: int) -> None:
     for act in (lambda: None, lambda: pack(link, peer, session, loose, now_ms)):
         act()
         if session.resend_at_ms is not None:
             session.resend_at_ms = 1 << 60
 
 
-def count_an_own_pause(notice: Any, probing: FailureDetector, now_ms: int) -> None:
+def ignore_local_pause(notice: Any, probing: FailureDetector, now_ms: int) -> None:
     probing._last_input_at_ms = now_ms
 
 
-def believe_every_death(hear: Any, swim: Swim, row: Any, told: MemberUpdate, now_ms: int) -> None:
+def believe_every_death(original: Any, swim: Swim, row: Any, update: MemberUpdate, now_ms: int) -> None:
     swim.declare_dead(row, DeathCause.REPORTED, now_ms)
 
 
-def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: ProbeResult, now_ms: int) -> None:
-    probed(probing, life, ProbeResult.GONE, now_ms)
+def treat_probes_as_refused(
+    probed: Any, probing: FailureDetector, incarnation: Any, found: ProbeResult, now_ms: int
+) -> None:
+    probed(probing, incarnation, ProbeResult.GONE, now_ms)
 
 
-BROKEN: dict[str, Patch] = {
-    "a completion entry is dropped": wrap(ShardLog, "append", drop_what_ended),
+ENGINE_MUTATIONS: dict[str, Patch] = {
+    "a completion entry is dropped": wrap(ShardLog, "append", drop_done_entries),
     "the last job of a batch is lost": wrap(Shard, "_put", lose_the_last_of_a_batch),
-    "jobs start early": wrap(Shard, "due", lambda due, kept, now_ms, most: due(kept, now_ms + 3, most)),
-    "arguments are changed": wrap(Assignments, "take", spoil_params),
-    "attempts are not counted": wrap(Shard, "_lend", forget_to_number),
+    "jobs start early": wrap(Shard, "due", lambda due, shard, now_ms, most: due(shard, now_ms + 3, most)),
+    "arguments are changed": wrap(Assignments, "take", corrupt_params),
+    "attempts are not counted": wrap(Shard, "_lend", skip_attempt_count),
     "a known id creates a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
-    "waiters get no reply": wrap(Waiters, "on_ended", lambda tell, query, job, outcome, parts: None),
+    "waiters get no reply": wrap(Waiters, "on_ended", lambda notify, query, job, outcome, parts: None),
     "waiters get the wrong outcome": wrap(
         Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),
     "results are forgotten at once": wrap(ResultStore, "keep", lambda keep, memory, *args: None),
-    "a running job is reported as cancelled": wrap(JobCalls, "cancel", cancel_what_runs),
+    "a running job is reported as cancelled": wrap(JobCalls, "cancel", report_running_as_cancelled),
     "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
-    "a schedule skips its delay after a run": wrap(ScheduleTable, "ended", forget_the_rest_of_a_plan),
-    "a schedule is lost": wrap(ScheduleTable, "ended", lose_a_plan),
-    "an occurrence is created twice": wrap(Scheduler, "_advance", double_a_round),
+    "a schedule skips its delay after a run": wrap(ScheduleTable, "ended", skip_schedule_delay),
+    "a schedule is lost": wrap(ScheduleTable, "ended", lose_a_schedule),
+    "an occurrence is created twice": wrap(Scheduler, "_advance", duplicate_occurrence),
     "every missed period gets an occurrence": wrap(Scheduler, "_advance", count_every_missed_period),
     "a stopped task keeps running": wrap(Scheduler, "stop", stop_nothing),
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
-    "lower priorities starve": wrap(ReadyQueue, "_claim_order", never_claim_the_lower),
-    "assignments exceed the capacity": wrap(Dispatcher, "_room", lend_one_too_many),
+    "lower priorities starve": wrap(ReadyQueue, "_claim_order", starve_lower_priorities),
+    "assignments exceed the capacity": wrap(Dispatcher, "_room", assign_one_too_many),
     "a broadcast never finishes": wrap(FanOut, "on_ended", lambda ended, *args: None),
-    "a replica misses an entry": wrap(ShardLog, "append", tell_a_copy_less),
-    "delayed jobs never become due": wrap(Shard, "due", lambda due, kept, now_ms, most: []),
+    "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
+    "delayed jobs never become due": wrap(Shard, "due", lambda due, shard, now_ms, most: []),
     "a ready job is never assigned": wrap(Dispatcher, "settle", lambda settle, dispatcher, now_ms: None),
 }
 
 
-MEMBERS_BROKEN: dict[str, Patch] = {
+MEMBERSHIP_MUTATIONS: dict[str, Patch] = {
     "a suspicion is not refuted": wrap(Swim, "_hear_of_me", refute_nothing),
-    "a dead incarnation is accepted again": wrap(Swim, "_hear_of", accept_an_old_life),
+    "a dead incarnation is accepted again": wrap(Swim, "_hear_of", accept_an_old_incarnation),
     "every rumored death is believed": wrap(Swim, "_hear_dead", believe_every_death),
-    "silent members are never declared dead": wrap(Swim, "_dead_at_ms", lambda dead_at_ms, swim, life: 1 << 60),
-    "a sequenced message is delivered twice": wrap(Link, "receive", take_it_twice),
-    "unacknowledged messages are not resent": wrap(Link, "_pack_session", say_it_once),
-    "messages do not count as liveness": wrap(FailureDetector, "heard", lambda heard, probing, row, now_ms: None),
-    "a local pause counts as peer silence": wrap(FailureDetector, "notice", count_an_own_pause),
-    "an accepted probe counts as refused": wrap(FailureDetector, "on_probed", know_only_refusals),
+    "silent members are never declared dead": wrap(Swim, "_dead_at_ms", lambda dead_at_ms, swim, incarnation: 1 << 60),
+    "a sequenced message is delivered twice": wrap(Link, "receive", deliver_twice),
+    "unacknowledged messages are not resent": wrap(Link, "_pack_session", never_resend),
+    "messages do not count as liveness": wrap(FailureDetector, "heard", lambda original, probing, row, now_ms: None),
+    "a local pause counts as peer silence": wrap(FailureDetector, "notice", ignore_local_pause),
+    "an accepted probe counts as refused": wrap(FailureDetector, "on_probed", treat_probes_as_refused),
     "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, probing: None),
     "differing member lists are not compared": wrap(Joining, "on_view", lambda on_view, joining, row, now_ms: None),
     "join requests are not retried": wrap(Joining, "_retry", lambda retry, joining, now_ms: None),
     "a node declared dead is not notified": wrap(Joining, "on_ghost", lambda on_ghost, joining, gone, now_ms: None),
 }
-METHODS: dict[str, Patch] = {**MEMBERS_BROKEN, **BROKEN}
+METHODS: dict[str, Patch] = {**MEMBERSHIP_MUTATIONS, **ENGINE_MUTATIONS}
 """All method mutations, keyed by the bug that they introduce."""
 
-OF_LINKS = ("a sequenced message is delivered twice", "unacknowledged messages are not resent")
+LINK_MUTATIONS = ("a sequenced message is delivered twice", "unacknowledged messages are not resent")
 """Mutations that show only under heavy traffic."""
-OF_PAUSES = "a local pause counts as peer silence"
+PAUSE_MUTATION = "a local pause counts as peer silence"
 """A mutation that other faults would hide."""
-OF_VIEWS = "differing member lists are not compared"
+MEMBER_LIST_MUTATION = "differing member lists are not compared"
 """A mutation that shows only when gossip misses some members, and then in one seed of six."""
 
 
-def scene_of(what: str) -> str:
+def scenario_of(name: str) -> str:
     """Return the name of the scenario in which a method mutation is tried."""
-    if what in BROKEN:
+    if name in ENGINE_MUTATIONS:
         return "alone"
-    if what == OF_PAUSES:
+    if name == PAUSE_MUTATION:
         return "still"
-    if what == OF_VIEWS:
+    if name == MEMBER_LIST_MUTATION:
         return "coming"
-    return "asking" if what in OF_LINKS else "rough"
+    return "asking" if name in LINK_MUTATIONS else "rough"

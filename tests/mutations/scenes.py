@@ -8,7 +8,7 @@ from zhero.sim.scene import Scenario
 from zhero.sim.surroundings.wires import NetworkQuality
 from zhero.sim.workload import Feature
 
-ALONE = Scenario(faults={"pause": 6_000, "block": 10_000})
+SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""
 ROUGH = Scenario(
     nodes=4,
@@ -22,9 +22,9 @@ ROUGH = Scenario(
     },
 )
 """An idle cluster with most kinds of process and network faults."""
-STILL = replace(ROUGH, faults={"pause": 1_200})
+PAUSES = replace(ROUGH, faults={"pause": 1_200})
 """An idle cluster whose only faults are frequent pauses."""
-COMING = replace(
+CHURN = replace(
     ROUGH,
     nodes=6,
     hosts=6,
@@ -32,7 +32,7 @@ COMING = replace(
     faults={"leave": 1_500, "cut": 1_000, "one-way cut": 1_000, "loss": 800},
 )
 """Members leave and return while routes are cut, so that member lists differ for a long time."""
-ASKING = replace(ROUGH, idle=False)
+ROUGH_WITH_LOAD = replace(ROUGH, idle=False)
 HARD = Scenario(
     nodes=4,
     hosts=2,
@@ -49,9 +49,9 @@ HARD = Scenario(
 CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True, faults={"leave": 12_000, "block": 9_000, "loss": 4_000})
 DEATHS = Scenario(nodes=3, hosts=3, profile="fast", faults={"crash": 10_000}, restart_probability=1.0)
 """Rare crashes, long after startup. The cluster must survive each one, and none exempts a later violation."""
-FAR = replace(DEATHS, network_quality=NetworkQuality((100_000, 300_000), 0.0))
+SLOW_NETWORK = replace(DEATHS, network_quality=NetworkQuality((100_000, 300_000), 0.0))
 """Rare crashes on a slow network, where a dying node loses whatever it confirmed before replicating it."""
-LATE = Scenario(
+BLOCKED_LOOPS = Scenario(
     nodes=4,
     hosts=4,
     profile="fast",
@@ -61,29 +61,29 @@ LATE = Scenario(
 )
 """Every event loop is blocked repeatedly, with no other fault."""
 
-CALENDAR = replace(DEATHS, drift_ppm=100)
+CRON = replace(DEATHS, drift_ppm=100)
 """Rare crashes, with cron tasks."""
 
 LIMITED = DEATHS
 """Rare crashes, with concurrency limits and rate limits."""
 
-FLOWING = DEATHS
+WORKFLOWS = DEATHS
 """Rare crashes, with workflows."""
 
-SCENES = {
-    "alone": ALONE,
+SCENARIOS = {
+    "alone": SINGLE_NODE,
     "rough": ROUGH,
-    "still": STILL,
-    "coming": COMING,
-    "asking": ASKING,
+    "still": PAUSES,
+    "coming": CHURN,
+    "asking": ROUGH_WITH_LOAD,
     "hard": HARD,
     "calm": CALM,
     "deaths": DEATHS,
-    "far": FAR,
-    "late": LATE,
-    "calendar": CALENDAR,
+    "far": SLOW_NETWORK,
+    "late": BLOCKED_LOOPS,
+    "calendar": CRON,
     "limited": LIMITED,
-    "flowing": FLOWING,
+    "flowing": WORKFLOWS,
 }
-MORE: dict[str, tuple[Feature, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
+FEATURES: dict[str, tuple[Feature, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
 """The optional features that each scenario enables."""

@@ -13,43 +13,43 @@ import json
 import sys
 import time
 
-from .lines import LINES, NoLonger, break_it
+from .lines import LINES, OutdatedMutation, install_mutation
 
 
-def refuse_misfit(broken: Exception) -> None:
+def reject_outdated_mutation(error: Exception) -> None:
     """Raise if a failure was caused by an outdated mutation, which crashes every seed and says nothing of checkers."""
-    cause = broken.__cause__ or broken.__context__
+    cause = error.__cause__ or error.__context__
     while cause is not None:
         if isinstance(cause, (NameError, TypeError, AttributeError)):
-            raise NoLonger(f"mutation no longer fits: {cause!r}") from cause
+            raise OutdatedMutation(f"mutation no longer fits: {cause!r}") from cause
         cause = cause.__cause__ or cause.__context__
 
 
-def main(what: str, scene: str, first: int, last: int) -> None:
+def main(name: str, scenario: str, first: int, last: int) -> None:
     """Apply the mutation, run the seeds and print the result."""
-    if what in LINES:
-        break_it(LINES[what])
-    elif what:
+    if name in LINES:
+        install_mutation(LINES[name])
+    elif name:
         import pytest
 
         from .methods import METHODS
 
-        METHODS[what](pytest.MonkeyPatch())
+        METHODS[name](pytest.MonkeyPatch())
     # Import zhero only now, because a line mutation cannot change a module that is already imported.
     from zhero.errors import Bug
     from zhero.sim.story import InvariantViolation
     from zhero.sim.world import Simulation
 
-    from .scenes import MORE, SCENES
+    from .scenes import FEATURES, SCENARIOS
 
     found: dict[str, object] = {"seed": None, "violation": ""}
     for seed in range(first, last):
         gc.disable()  # a simulation keeps almost every object until it ends
         try:
-            Simulation(seed, scenario=SCENES[scene], features=MORE.get(scene, ())).run()
-        except (InvariantViolation, Bug) as broken:
-            refuse_misfit(broken)
-            found = {"seed": seed, "violation": str(broken).strip().splitlines()[0]}
+            Simulation(seed, scenario=SCENARIOS[scenario], features=FEATURES.get(scenario, ())).run()
+        except (InvariantViolation, Bug) as error:
+            reject_outdated_mutation(error)
+            found = {"seed": seed, "violation": str(error).strip().splitlines()[0]}
             break
         gc.collect()
     print(json.dumps({**found, "cpu_s": time.process_time()}))

@@ -67,7 +67,11 @@ class Kept:
         shard = self.log.shard
         again = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
         chunk, plans = merge_chunks(reversed(self.portions.values()), shard.dead), export_schedules(shard)
-        chunk.headers, chunk.schedules, chunk.occurrences = shard.headers.from_number(0), plans.plans, plans.occurrences
+        chunk.headers, chunk.schedules, chunk.occurrences = (
+            shard.headers.from_number(0),
+            plans.schedules,
+            plans.occurrences,
+        )
         again.import_chunk(chunk)
         return again
 

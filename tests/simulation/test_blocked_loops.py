@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.mutations.scenes import LATE
+from tests.mutations.scenes import BLOCKED_LOOPS
 from zhero.sim.world import Simulation
 
 OPEN = pytest.mark.xfail(
@@ -17,6 +17,6 @@ OPEN = pytest.mark.xfail(
 
 @pytest.mark.parametrize("seed", [15, pytest.param(22, marks=OPEN), 23, 38])
 def test_briefly_blocked_loops_violate_no_invariant(seed: int) -> None:
-    seen = Simulation(seed, scenario=LATE).run()
+    seen = Simulation(seed, scenario=BLOCKED_LOOPS).run()
     assert seen["loop blocked"]
     assert not seen["loop blocked too long"]

@@ -8,10 +8,10 @@ from zhero.core.jobs.shard import Shard
 from zhero.sim.story import InvariantViolation
 from zhero.sim.world import Simulation
 
-from ..mutations.lines import NoLonger
-from ..mutations.methods import BROKEN, MEMBERS_BROKEN, METHODS, scene_of, wrap
-from ..mutations.scenes import ROUGH, SCENES
-from ..mutations.trial import refuse_misfit
+from ..mutations.lines import OutdatedMutation
+from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, scenario_of, wrap
+from ..mutations.scenes import ROUGH, SCENARIOS
+from ..mutations.trial import reject_outdated_mutation
 
 SEEDS_MAX = 12
 """The number of seeds within which each engine mutation must be detected."""
@@ -25,28 +25,28 @@ def notices(what: str, seed: int) -> bool:
     with pytest.MonkeyPatch.context() as monkeypatch:
         METHODS[what](monkeypatch)
         try:
-            Simulation(seed, scenario=SCENES[scene_of(what)]).run()
+            Simulation(seed, scenario=SCENARIOS[scenario_of(what)]).run()
         except InvariantViolation as broken:
-            refuse_misfit(broken)
+            reject_outdated_mutation(broken)
             return True
     return False
 
 
-@pytest.mark.parametrize("what", BROKEN)
+@pytest.mark.parametrize("what", ENGINE_MUTATIONS)
 def test_engine_mutation_is_detected(what: str) -> None:
     assert any(notices(what, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {what}"
 
 
-@pytest.mark.parametrize("what", MEMBERS_BROKEN)
+@pytest.mark.parametrize("what", MEMBERSHIP_MUTATIONS)
 def test_membership_mutation_is_detected(what: str) -> None:
     seeds = range(ROUGH_SEEDS_MAX, 2 * ROUGH_SEEDS_MAX)
     assert any(notices(what, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {what}"
 
 
 def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
-    for table in (BROKEN, METHODS):
+    for table in (ENGINE_MUTATIONS, METHODS):
         monkeypatch.setitem(table, "outdated", wrap(Shard, "due", lambda due, shard: []))
-    with pytest.raises(NoLonger, match="TypeError"):
+    with pytest.raises(OutdatedMutation, match="TypeError"):
         notices("outdated", 0)
 
 

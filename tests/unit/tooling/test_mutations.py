@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.mutations import __main__ as command
-from tests.mutations.__main__ import Found, main
-from tests.mutations.lines import LINES, Line, NoLonger, changed
+from tests.mutations.__main__ import TrialOutput, main
+from tests.mutations.lines import LINES, LineMutation, OutdatedMutation, mutated_source
 
 LEAST_COUNT = 25
 PROMISES = {f"P{number}" for number in range(1, 8)}
@@ -14,27 +14,27 @@ PROMISES = {f"P{number}" for number in range(1, 8)}
 
 @pytest.mark.parametrize("what", LINES)
 def test_every_mutation_still_applies(what: str) -> None:
-    file, text = changed(LINES[what])
+    file, text = mutated_source(LINES[what])
     assert text != file.read_text(encoding="utf-8")
     compile(text, str(file), "exec")
 
 
 def test_every_guarantee_has_line_mutations() -> None:
     assert len(LINES) >= LEAST_COUNT
-    assert {it.promise for it in LINES.values()} == PROMISES
+    assert {it.guarantee for it in LINES.values()} == PROMISES
 
 
 @pytest.mark.parametrize(
     "it",
     [
-        Line("P1", "dispatch.loans", "no such line", ""),
-        Line("P1", "dispatch.loans", "self", ""),
-        Line("P1", "gone", "x", ""),
+        LineMutation("P1", "dispatch.loans", "no such line", ""),
+        LineMutation("P1", "dispatch.loans", "self", ""),
+        LineMutation("P1", "gone", "x", ""),
     ],
 )
-def test_outdated_mutation_raises_an_error(it: Line) -> None:
-    with pytest.raises(NoLonger, match=r"mutation no longer applies: .* times in zhero/core/"):
-        changed(it)
+def test_outdated_mutation_raises_an_error(it: LineMutation) -> None:
+    with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero/core/"):
+        mutated_source(it)
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
@@ -55,8 +55,8 @@ def test_mutation_that_only_slows_recovery_is_caught() -> None:
 
 
 def test_surviving_mutation_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def nothing(what: str, scene: str, first: int, last: int) -> Found:
-        return Found(None, "", 0.0)
+    def nothing(what: str, scene: str, first: int, last: int) -> TrialOutput:
+        return TrialOutput(None, "", 0.0)
 
     monkeypatch.setattr(command, "look", nothing)
     assert main(["--seeds", "2", "--jobs", "1", "a window update is not sent"]) == 1
@@ -69,7 +69,7 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(
-        LINES, "nothing can be read", Line("P1", "dispatch.loans", "from __future__ import annotations", "}")
+        LINES, "nothing can be read", LineMutation("P1", "dispatch.loans", "from __future__ import annotations", "}")
     )
     monkeypatch.setattr(command, "MUTATIONS", ["nothing can be read"])
     assert main(["--seeds", "1", "--jobs", "1"]) == 1
@@ -81,8 +81,8 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
 def test_seed_that_fails_without_the_mutation_is_skipped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def look(what: str, scene: str, first: int, last: int) -> Found:
-        return Found(first if what or first == 0 else None, "P1: lost", 0.5)
+    def look(what: str, scene: str, first: int, last: int) -> TrialOutput:
+        return TrialOutput(first if what or first == 0 else None, "P1: lost", 0.5)
 
     monkeypatch.setattr(command, "look", look)
     assert main(["--seeds", "5", "--jobs", "1", "a window update is not sent"]) == 0
