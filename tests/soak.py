@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .partitions.lab import why_not
+from .partitions.lab import why_unavailable
 
 ROOT = Path(__file__).parents[1]
 ROUND_SEEDS = 60
@@ -88,7 +88,7 @@ def unavailable_trials() -> dict[str, str]:
     found: dict[str, str] = {}
     if importlib.util.find_spec("tests.chaos") is None:
         found["chaos"] = "tests/chaos is missing"
-    why = why_not()
+    why = why_unavailable()
     if why:
         found["partitions"] = why
     if sys.platform != "linux":

@@ -28,7 +28,7 @@ PREFIX = "zhero-"
 COMMAND_S = 20.0
 """Timeout for each `ip` or `nft` command."""
 
-Way = tuple[str, str]
+Route = tuple[str, str]
 """A sender and a receiver, by node name."""
 
 RULES = """
@@ -46,7 +46,7 @@ table ip zhero {
 class Cut:
     """A set of routes that were cut from `since_s` to `until_s`, as times of `time.monotonic`."""
 
-    ways: frozenset[Way]
+    routes: frozenset[Route]
     since_s: float
     until_s: float
 
@@ -56,7 +56,7 @@ def tool(name: str) -> str | None:
     return shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
 
 
-def why_not() -> str:
+def why_unavailable() -> str:
     """Return why this machine cannot create a lab, or "" if it can."""
     if os.name != "posix" or not Path("/proc/self/ns/net").exists():
         return "there are no network namespaces on this system"
@@ -70,13 +70,13 @@ def why_not() -> str:
             lab.cut([("one", "two")])
             lab.heal()
     except (subprocess.SubprocessError, OSError) as error:
-        return f"network namespaces can't be made here: {_complaint(error)}"
+        return f"network namespaces can't be made here: {_error_text(error)}"
     return ""
 
 
-def _complaint(error: Exception) -> str:
-    told = getattr(error, "stderr", "") or str(error)
-    return " ".join(str(told).split())
+def _error_text(error: Exception) -> str:
+    output = getattr(error, "stderr", "") or str(error)
+    return " ".join(str(output).split())
 
 
 class Lab:
@@ -92,7 +92,7 @@ class Lab:
         self.cuts: list[Cut] = []
         self._prefix = f"{PREFIX}{os.getpid()}-{label}"
         self._address = {name: f"10.77.0.{number}" for number, name in enumerate(names, 1)}
-        self._now: frozenset[Way] = frozenset()
+        self._current_routes: frozenset[Route] = frozenset()
         self._since_s = 0.0
 
     def __enter__(self) -> Self:
@@ -112,25 +112,25 @@ class Lab:
     # --- creating and removing ----------------------------------------------------------------------------------------
 
     def _build(self) -> None:
-        hub = self._space("hub")
+        hub = self._namespace("hub")
         run("ip", "netns", "add", hub)
         run("ip", "-n", hub, "link", "add", "bridge", "type", "bridge", "forward_delay", "0")
         run("ip", "-n", hub, "link", "set", "bridge", "up")
         for number, name in enumerate(self.names, 1):
-            space, port = self._space(name), f"port{number}"
-            run("ip", "netns", "add", space)
-            run("ip", "-n", hub, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)
+            namespace, port = self._namespace(name), f"port{number}"
+            run("ip", "netns", "add", namespace)
+            run("ip", "-n", hub, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", namespace)
             run("ip", "-n", hub, "link", "set", port, "master", "bridge", "up")
-            run("ip", "-n", space, "address", "add", f"{self._address[name]}/24", "dev", "eth0")
-            run("ip", "-n", space, "link", "set", "lo", "up")
-            run("ip", "-n", space, "link", "set", "eth0", "up")
-            run(*self.inside(name), "nft", "-f", "-", given=RULES)
+            run("ip", "-n", namespace, "address", "add", f"{self._address[name]}/24", "dev", "eth0")
+            run("ip", "-n", namespace, "link", "set", "lo", "up")
+            run("ip", "-n", namespace, "link", "set", "eth0", "up")
+            run(*self.inside(name), "nft", "-f", "-", stdin=RULES)
 
     def _remove(self) -> None:
         for name in [*self.names, "hub"]:
-            remove(self._space(name))
+            remove(self._namespace(name))
 
-    def _space(self, name: str) -> str:
+    def _namespace(self, name: str) -> str:
         return f"{self._prefix}{name}"
 
     # --- use ------------------------------------------------------------------------------------------------------
@@ -141,37 +141,39 @@ class Lab:
 
     def inside(self, name: str) -> list[str]:
         """Return the command prefix that runs a program in the node's namespace."""
-        return [tool("ip") or "ip", "netns", "exec", self._space(name)]
+        return [tool("ip") or "ip", "netns", "exec", self._namespace(name)]
 
-    def cut(self, ways: Iterable[Way]) -> None:
+    def cut(self, routes: Iterable[Route]) -> None:
         """Cut exactly these routes, and restore all others."""
-        wanted = frozenset(ways)
+        wanted = frozenset(routes)
         for name in self.names:
-            now, then = ({source for source, target in it if target == name} for it in (self._now, wanted))
-            lines = [f"add element ip zhero cut {{ {self._address[it]} }}" for it in sorted(then - now)]
-            lines += [f"delete element ip zhero cut {{ {self._address[it]} }}" for it in sorted(now - then)]
+            cut_now, cut_next = (
+                {source for source, target in item if target == name} for item in (self._current_routes, wanted)
+            )
+            lines = [f"add element ip zhero cut {{ {self._address[item]} }}" for item in sorted(cut_next - cut_now)]
+            lines += [f"delete element ip zhero cut {{ {self._address[item]} }}" for item in sorted(cut_now - cut_next)]
             if lines:
-                run(*self.inside(name), "nft", "-f", "-", given="\n".join(lines) + "\n")
+                run(*self.inside(name), "nft", "-f", "-", stdin="\n".join(lines) + "\n")
         now_s = time.monotonic()
-        if self._now:
-            self.cuts.append(Cut(self._now, self._since_s, now_s))
-        self._now, self._since_s = wanted, now_s
+        if self._current_routes:
+            self.cuts.append(Cut(self._current_routes, self._since_s, now_s))
+        self._current_routes, self._since_s = wanted, now_s
 
     def heal(self) -> None:
         """Restore all routes."""
         self.cut(())
 
 
-def run(*command: str, given: str = "") -> None:
+def run(*command: str, stdin: str = "") -> None:
     """Run a command, and raise an error that includes its output if it fails."""
-    whole = [tool(command[0]) or command[0], *command[1:]]
-    subprocess.run(whole, check=True, capture_output=True, text=True, input=given, timeout=COMMAND_S)
+    resolved = [tool(command[0]) or command[0], *command[1:]]
+    subprocess.run(resolved, check=True, capture_output=True, text=True, input=stdin, timeout=COMMAND_S)
 
 
-def remove(space: str) -> None:
+def remove(namespace: str) -> None:
     """Delete a namespace and its contents, if it exists."""
-    if Path("/run/netns", space).exists():
-        subprocess.run([tool("ip") or "ip", "netns", "delete", space], capture_output=True, timeout=COMMAND_S)
+    if Path("/run/netns", namespace).exists():
+        subprocess.run([tool("ip") or "ip", "netns", "delete", namespace], capture_output=True, timeout=COMMAND_S)
 
 
 def sweep() -> None:

@@ -28,7 +28,7 @@ from typing import Any
 
 import zhero
 
-LOOK_EVERY_S = 0.02
+POLL_INTERVAL_S = 0.02
 """Interval at which the node checks the backups of its shards."""
 LINE_MAX_BYTES = 1 << 16
 
@@ -36,7 +36,7 @@ _record = -1
 _name = ""
 
 
-def tell(*values: object) -> None:
+def report(*values: object) -> None:
     try:
         print(json.dumps(values), flush=True)
     except OSError:  # the test is gone, and stdin will close too
@@ -45,9 +45,9 @@ def tell(*values: object) -> None:
 
 def note(what: str, **more: object) -> None:
     """Append one line to the record, in a single write."""
-    here = zhero.current()
-    line = {"what": what, "at_s": time.monotonic(), "node": _name, "task": here.task, "job": here.job_id}
-    line |= {"token": here.token, "number": here.number, **more}
+    context = zhero.current()
+    line = {"what": what, "at_s": time.monotonic(), "node": _name, "task": context.task, "job": context.job_id}
+    line |= {"token": context.token, "number": context.number, **more}
     os.write(_record, json.dumps(line).encode() + b"\n")
 
 
@@ -78,16 +78,16 @@ class Caller:
         self._node = node
         self._next = first
         self._rng = random.Random(first)
-        self._pace = 0.0
-        self._paced = asyncio.Event()
+        self._rate = 0.0
+        self._is_active = asyncio.Event()
         self._calls: set[asyncio.Task[None]] = set()
 
-    def pace(self, per_second: float) -> None:
-        self._pace = per_second
+    def set_rate(self, per_second: float) -> None:
+        self._rate = per_second
         if per_second:
-            self._paced.set()
+            self._is_active.set()
         else:
-            self._paced.clear()
+            self._is_active.clear()
 
     @property
     def waits(self) -> int:
@@ -96,11 +96,11 @@ class Caller:
 
     async def run(self) -> None:
         while True:
-            await self._paced.wait()
+            await self._is_active.wait()
             call = asyncio.create_task(self._call())
             self._calls.add(call)
             call.add_done_callback(self._calls.discard)
-            await asyncio.sleep(self._rng.expovariate(self._pace or 1.0))
+            await asyncio.sleep(self._rng.expovariate(self._rate or 1.0))
 
     async def _call(self) -> None:
         rng, number = self._rng, self._next
@@ -108,24 +108,27 @@ class Caller:
         kind = rng.choices(("now", "long", "later", "all"), (60, 10, 25, 5))[0]
         delay_s = rng.uniform(0.3, 4.0) if kind == "later" else 0.0
         ms = rng.randint(1_500, 4_000) if kind == "long" else rng.randint(0, 200)
-        told: dict[str, Any] = {"n": number, "kind": kind, "node": _name, "asked_s": time.monotonic()}
-        told |= {"delay_s": delay_s, "primaries": self._placement(kind)}
-        tell("asked", number)
+        call_info: dict[str, Any] = {"n": number, "kind": kind, "node": _name, "asked_s": time.monotonic()}
+        call_info |= {"delay_s": delay_s, "primaries": self._possible_primaries(kind)}
+        report("asked", number)
         try:
             if kind == "all":
                 job = await tidy.on(self._node).enqueue(number)
             else:
                 bound = work.on(self._node)
                 job = await (bound.options(run_in=delay_s) if delay_s else bound).enqueue(number, ms)
-            told |= {"outcome": "accepted", "job": job.id}
+            call_info |= {"outcome": "accepted", "job": job.id}
         except zhero.NotAccepted as error:
-            told |= {"outcome": "unsure", "job": error.job_id}
+            call_info |= {"outcome": "unsure", "job": error.job_id}
         except zhero.ZheroError as error:
-            told |= {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
-        told |= {"replied_s": time.monotonic(), "primaries": sorted({*told["primaries"], *self._placement(kind)})}
-        tell("call", told)
+            call_info |= {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
+        call_info |= {
+            "replied_s": time.monotonic(),
+            "primaries": sorted({*call_info["primaries"], *self._possible_primaries(kind)}),
+        }
+        report("call", call_info)
 
-    def _placement(self, kind: str) -> list[str]:
+    def _possible_primaries(self, kind: str) -> list[str]:
         """Return the nodes that may be the primary of a job of this kind that is enqueued here."""
         owner = self._node.owner
         if kind != "later":
@@ -133,42 +136,46 @@ class Caller:
         return [_name, *([owner.name] if owner is not None else [])]
 
 
-def followers(node: zhero.Node) -> dict[str, list[str]]:
+def backups(node: zhero.Node) -> dict[str, list[str]]:
     """Return the backups of each local shard. This reads private state, because no public API exposes it."""
     engine = node._driver._engine  # type: ignore[union-attr]
     names = engine._member_list.name_of
-    return {log.name: sorted(names(life) for life in log.backups) for log in engine._shards}
+    return {log.name: sorted(names(incarnation) for incarnation in log.backups) for log in engine._shards}
 
 
 async def watch(node: zhero.Node) -> None:
     """Report the backups of each shard whenever they change."""
     shown: dict[str, list[str]] = {}
     while True:
-        now = followers(node)
-        for stream, names in now.items():
-            if names != shown.get(stream):
-                tell("copies", time.monotonic(), stream, names)
+        now = backups(node)
+        for shard_name, names in now.items():
+            if names != shown.get(shard_name):
+                report("copies", time.monotonic(), shard_name, names)
         shown = now
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def looks(node: zhero.Node, caller: Caller) -> dict[str, Any]:
+def status(node: zhero.Node, caller: Caller) -> dict[str, Any]:
     """Return this node's view of the cluster. `alive` lists the live members that are known to run jobs."""
-    members = [it for it in node.members() if it.standing in ("alive", "suspect")]
-    mine = next(it for it in members if it.is_me)
+    members = [member for member in node.members() if member.standing in ("alive", "suspect")]
+    local = next(member for member in members if member.is_me)
     return {
-        "alive": sorted(it.name for it in members if it.standing == "alive" and it.slots and tidy.name in it.tasks),
-        "owner": next((it.name for it in members if it.owner), None),
+        "alive": sorted(
+            member.name
+            for member in members
+            if member.standing == "alive" and member.slots and tidy.name in member.tasks
+        ),
+        "owner": next((member.name for member in members if member.owner), None),
         "is_owner": node.is_owner,
-        "degraded": mine.degraded,
+        "degraded": local.degraded,
         "waits": caller.waits,
     }
 
 
-class _Teller(logging.Handler):
+class _LogForwarder(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         for line in self.format(record).splitlines():
-            tell("log", line)
+            report("log", line)
 
 
 async def main() -> None:
@@ -176,7 +183,7 @@ async def main() -> None:
     settings = json.loads(sys.argv[1])
     _record, _name = os.open(sys.argv[2], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), settings["name"]
     logger = logging.getLogger("zhero")
-    logger.addHandler(_Teller(logging.WARNING))
+    logger.addHandler(_LogForwarder(logging.WARNING))
     logger.propagate = False
     first = settings.pop("first")
     settings.setdefault("data_dir", "none")
@@ -185,13 +192,13 @@ async def main() -> None:
     async with zhero.Node([work, ring, tidy], **settings) as node:
         caller = Caller(node, first)
         tasks = [asyncio.create_task(caller.run()), asyncio.create_task(watch(node))]
-        tell("ready")
+        report("ready")
         while line := await lines.readline():
             match json.loads(line):
                 case ["load", per_second]:
-                    caller.pace(per_second)
+                    caller.set_rate(per_second)
                 case ["status"]:
-                    tell("status", looks(node, caller))
+                    report("status", status(node, caller))
         for task in tasks:
             task.cancel()
         await node.aclose(0)  # the remaining jobs do not matter

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import permutations
 from random import Random
 
-from .lab import Lab, Way
+from .lab import Lab, Route
 
 FLAP_S = 1.0
 STEP_S = 0.7
@@ -19,11 +19,11 @@ Shape = Callable[[Lab, Random, float], Awaitable[str]]
 """A function that partitions the lab for about the given seconds, and returns a description of the partition."""
 
 
-def between(some: Iterable[str], others: Iterable[str]) -> Iterator[Way]:
+def between(group: Iterable[str], others: Iterable[str]) -> Iterator[Route]:
     """Yield all routes between two groups, in both directions."""
-    there = list(others)
-    for one in some:
-        for other in there:
+    other_group = list(others)
+    for one in group:
+        for other in other_group:
             yield one, other
             yield other, one
 
@@ -72,8 +72,8 @@ async def ring(lab: Lab, rng: Random, span_s: float) -> str:
     """Let each node reach only its two neighbours, so that each of five nodes sees a different majority."""
     names = rng.sample(lab.names, len(lab.names))
     count = len(names)
-    near = {frozenset((names[it], names[(it + 1) % count])) for it in range(count)}
-    lab.cut(way for way in permutations(names, 2) if frozenset(way) not in near)
+    near = {frozenset((names[index], names[(index + 1) % count])) for index in range(count)}
+    lab.cut(route for route in permutations(names, 2) if frozenset(route) not in near)
     await asyncio.sleep(span_s)
     return f"ring {' '.join(names)}"
 
@@ -81,13 +81,13 @@ async def ring(lab: Lab, rng: Random, span_s: float) -> str:
 async def flapping(lab: Lab, rng: Random, span_s: float) -> str:
     """Separate and reconnect two groups in alternate seconds."""
     names = rng.sample(lab.names, len(lab.names))
-    some = rng.randint(1, len(names) // 2)
+    group = rng.randint(1, len(names) // 2)
     for _ in range(max(1, round(span_s / 2 / FLAP_S))):
-        lab.cut(between(names[:some], names[some:]))
+        lab.cut(between(names[:group], names[group:]))
         await asyncio.sleep(FLAP_S)
         lab.heal()
         await asyncio.sleep(FLAP_S)
-    return f"{' '.join(sorted(names[:some]))} ~ {' '.join(sorted(names[some:]))}"
+    return f"{' '.join(sorted(names[:group]))} ~ {' '.join(sorted(names[group:]))}"
 
 
 async def swizzle(lab: Lab, rng: Random, span_s: float) -> str:
@@ -96,7 +96,7 @@ async def swizzle(lab: Lab, rng: Random, span_s: float) -> str:
     away: list[str] = []
 
     def cut() -> None:
-        lab.cut(way for way in permutations(lab.names, 2) if away and not {*way}.isdisjoint(away))
+        lab.cut(route for route in permutations(lab.names, 2) if away and not {*route}.isdisjoint(away))
 
     for name in going:
         away.append(name)

@@ -22,8 +22,8 @@ from zhero.core.limits import PROFILES
 
 from ..chaos.herd import trial_directory
 from .cluster import Cluster
-from .lab import Lab, why_not
-from .oracle import judge, judge_majority, summary, unfinished
+from .lab import Lab, why_unavailable
+from .oracle import check, check_majority, summary, unfinished
 from .shapes import SHAPES, between
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
@@ -37,7 +37,7 @@ SPLIT_SHORT_S = 10.0
 """Duration of the split in the quick majority test. The larger side needs time to declare the others dead."""
 LATE_S = 0.5
 """Time after the lease expires in which a run may still start, because it was already on its way to its worker."""
-GATHERED_S = 30.0
+STARTUP_S = 30.0
 HEALED_S = 5.0
 """Time limit for converging on one owner, and so one schedule, after all routes are restored."""
 UNNOTICED_S = 8.0
@@ -48,14 +48,14 @@ DRAINED_S = 40.0
 CALM_S = 2.0
 """Duration of the load before the partition and after it heals."""
 
-_why_not = cache(why_not)
+_why_unavailable = cache(why_unavailable)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _machine_can() -> None:
-    why = _why_not()
-    if why:
-        pytest.skip(f"no partitions tried: {why}")
+def _require_namespaces() -> None:
+    reason = _why_unavailable()
+    if reason:
+        pytest.skip(f"no partitions tried: {reason}")
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def lab() -> Iterator[Lab]:
         yield network
 
 
-async def go_through(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s: float) -> str:
+async def run_partition(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s: float) -> str:
     """Start all nodes, partition and heal the network under load, and wait until the accepted jobs have finished.
 
     Returns:
@@ -75,23 +75,23 @@ async def go_through(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s
     """
     print(f"SEED={SEED} {shape}", end=": ", flush=True)
     await cluster.start(*NAMES)
-    await cluster.one(GATHERED_S)
+    await cluster.wait_converged(STARTUP_S)
     cluster.load(PER_SECOND)
     await asyncio.sleep(CALM_S)
-    await cluster.whole(GATHERED_S)
-    drawn = await SHAPES[shape](lab, rng, span_s)
+    await cluster.wait_replicated(STARTUP_S)
+    description = await SHAPES[shape](lab, rng, span_s)
     lab.heal()
     # In the full test suite, the five processes share the machine with other tests.
-    healed_s = await cluster.one(HEALED_S if PROFILE == "fast" else GATHERED_S, is_patient=not ROUNDS)
+    healed_s = await cluster.wait_converged(HEALED_S if PROFILE == "fast" else STARTUP_S, is_patient=not ROUNDS)
     await asyncio.sleep(CALM_S)
     cluster.load(0)
-    await cluster.answered(DRAINED_S)
+    await cluster.wait_answered(DRAINED_S)
     ends_s = time.monotonic() + DRAINED_S
-    while unfinished(cluster.told, cluster.runs()) and time.monotonic() < ends_s:
+    while unfinished(cluster.observations, cluster.runs()) and time.monotonic() < ends_s:
         await asyncio.sleep(0.1)
     await asyncio.sleep(CALM_S)
-    print(f"{drawn}: converged after {healed_s:.2f} s; {summary(cluster.told, cluster.runs())}")
-    return drawn
+    print(f"{description}: converged after {healed_s:.2f} s; {summary(cluster.observations, cluster.runs())}")
+    return description
 
 
 @pytest.mark.timeout(240)
@@ -103,9 +103,9 @@ def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, 
 
     async def main(folder: Path) -> None:
         async with Cluster(folder, lab, profile=PROFILE) as cluster:
-            await go_through(cluster, lab, shape, rng, span_s)
-            found = judge(cluster.told, cluster.runs())
-            assert not found, "\n".join(found)
+            await run_partition(cluster, lab, shape, rng, span_s)
+            violations = check(cluster.observations, cluster.runs())
+            assert not violations, "\n".join(violations)
 
     with trial_directory("partitions") as folder:
         asyncio.run(main(folder))
@@ -120,13 +120,15 @@ def test_minority_starts_nothing_in_majority_mode(number: int, lab: Lab) -> None
 
     async def main(folder: Path) -> None:
         async with Cluster(folder, lab, profile=PROFILE, partition="majority") as cluster:
-            drawn = await go_through(cluster, lab, "halves", rng, SPLIT_S if ROUNDS else SPLIT_SHORT_S)
-            few, runs = drawn.partition(" | ")[0].split(), cluster.runs()
-            found = judge(cluster.told, runs) + judge_majority(cluster.told, runs, few, fence_s)
-            (cut,) = cluster.told.cuts
-            if not any(run.node not in few and cut.until_s - 2 < run.began_s < cut.until_s for run in runs):
-                found.append("the larger side stopped working")
-            assert not found, "\n".join(found)
+            description = await run_partition(cluster, lab, "halves", rng, SPLIT_S if ROUNDS else SPLIT_SHORT_S)
+            minority, runs = description.partition(" | ")[0].split(), cluster.runs()
+            violations = check(cluster.observations, runs) + check_majority(
+                cluster.observations, runs, minority, fence_s
+            )
+            (cut,) = cluster.observations.cuts
+            if not any(run.node not in minority and cut.until_s - 2 < run.began_s < cut.until_s for run in runs):
+                violations.append("the larger side stopped working")
+            assert not violations, "\n".join(violations)
 
     with trial_directory("partitions") as folder:
         asyncio.run(main(folder))
@@ -137,14 +139,14 @@ def test_healed_connection_is_used_promptly_without_failover() -> None:
     async def main(folder: Path, lab: Lab) -> None:
         async with Cluster(folder, lab, profile="wan", accept_timeout=60) as cluster:
             await cluster.start(*lab.names)
-            await cluster.whole(GATHERED_S)
+            await cluster.wait_replicated(STARTUP_S)
             cluster.load(PER_SECOND)
             lab.cut(between(["n1"], ["n2"]))
             await asyncio.sleep(UNNOTICED_S)
             cluster.load(0)
             lab.heal()
-            await cluster.answered(HEALED_S, is_patient=True)  # each node waits for its backup
-            assert {call["outcome"] for call in cluster.told.calls} == {"accepted"}
+            await cluster.wait_answered(HEALED_S, is_patient=True)  # each node waits for its backup
+            assert {call["outcome"] for call in cluster.observations.calls} == {"accepted"}
 
     with trial_directory("partitions") as folder, Lab(["n1", "n2"]) as lab:
         asyncio.run(main(folder, lab))
