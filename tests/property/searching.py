@@ -14,7 +14,7 @@ TIMES = int(os.environ.get("ZHERO_TIMES", "0"))
 """The multiplier for the number of examples. 0 selects deterministic examples; any other value selects random ones."""
 
 
-def searched(examples: int, steps: int | None = None) -> settings:
+def search_settings(examples: int, steps: int | None = None) -> settings:
     """Return hypothesis settings with this number of examples and, for a state machine, of steps."""
-    found = settings(max_examples=examples * max(1, TIMES), derandomize=not TIMES, print_blob=bool(TIMES))
-    return found if steps is None else settings(found, stateful_step_count=steps)
+    base = settings(max_examples=examples * max(1, TIMES), derandomize=not TIMES, print_blob=bool(TIMES))
+    return base if steps is None else settings(base, stateful_step_count=steps)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from zhero.codec.values import decode, encode
 from zhero.errors import ParamsInvalid
 
-from .searching import searched
+from .searching import search_settings
 
 # --- strategies ---------------------------------------------------------------------------------------------------
 
@@ -63,16 +63,16 @@ VALUES = st.recursive(
 )
 
 
-def same(one: Any, other: Any) -> bool:
+def is_identical(one: Any, other: Any) -> bool:
     """Return whether two values are equal and have the same types at every level."""
     if type(one) is not type(other):
         return False
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(is_identical, one, other))
     if isinstance(one, dict):
-        return same(list(one.items()), list(other.items()))  # The order must match too.
+        return is_identical(list(one.items()), list(other.items()))  # The order must match too.
     if isinstance(one, set | frozenset):
-        return len(one) == len(other) and all(any(same(a, b) for b in other) for a in one)
+        return len(one) == len(other) and all(any(is_identical(a, b) for b in other) for a in one)
     if isinstance(one, float | Decimal):
         return repr(one) == repr(other)  # This distinguishes -0.0 from 0.0, and different NaNs.
     if isinstance(one, datetime | time) and one.tzinfo is not None:
@@ -98,7 +98,7 @@ def same_zone(one: Any, other: Any) -> bool:
 def test_value_round_trips_with_its_types(value: Any) -> None:
     data = encode(value, "params")
     back = decode(data)
-    assert same(back, value)
+    assert is_identical(back, value)
     assert encode(back, "params") == data
 
 
@@ -108,20 +108,20 @@ def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
 
 
 @given(VALUES, st.data())
-@searched(300)
+@search_settings(300)
 def test_damaged_bytes_decode_or_are_refused(value: Any, draw: st.DataObject) -> None:
     data = bytearray(encode(value, "params"))
     for _ in range(draw.draw(st.integers(1, 3))):
-        place = draw.draw(st.integers(0, max(0, len(data) - 1)))
+        index = draw.draw(st.integers(0, max(0, len(data) - 1)))
         match draw.draw(st.sampled_from(["flip", "cut", "insert", "put"])):
             case "flip" if data:
-                data[place] ^= 1 << draw.draw(st.integers(0, 7))
+                data[index] ^= 1 << draw.draw(st.integers(0, 7))
             case "cut":
-                del data[place:]
+                del data[index:]
             case "insert":
-                data[place:place] = draw.draw(st.binary(max_size=4))
+                data[index:index] = draw.draw(st.binary(max_size=4))
             case _:
-                data[place : place + 1] = bytes([draw.draw(st.integers(0xC0, 0xDF))])
+                data[index : index + 1] = bytes([draw.draw(st.integers(0xC0, 0xDF))])
     decode_or_refuse(bytes(data))
 
 
@@ -131,7 +131,7 @@ def decode_or_refuse(data: bytes) -> None:
         value = decode(data)
     except ParamsInvalid:
         return
-    assert same(decode(encode(value, "params")), value)
+    assert is_identical(decode(encode(value, "params")), value)
 
 
 @given(VALUES)

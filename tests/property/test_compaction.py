@@ -22,95 +22,100 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.journal import JournalChunk, merge_chunks
 
-from .searching import searched
-from .test_jobs_model import LIMITS, Jobs, look
+from .searching import search_settings
+from .test_jobs_model import LIMITS, JobMachine, comparable_state
 
-NAMED_MAX = 60
+MENTIONED_MAX_COUNT = 60
 """The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 dead letters."""
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _small() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
+def _small_chunks() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
     """Shrink the chunks to a few jobs, and a rewrite to its smallest step per compaction."""
     with patch.multiple(compaction, CHUNK_BYTES=100, SLACK_BYTES=0, BATCH_COUNT=2, REWRITE_FACTOR=0, RECORD_BYTES=20):
         yield
 
 
 @dataclass
-class Kept:
+class JournaledShard:
     """The journaled chunks of one shard."""
 
     log: ShardLog
-    folding: Compaction = field(default_factory=Compaction)
-    portions: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
+    compaction: Compaction = field(default_factory=Compaction)
+    chunks: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
 
     def __post_init__(self) -> None:
         tap = self.log.on_append
         assert tap is not None
 
-        def hear(number: int, entry: Entry) -> None:
+        def track(number: int, entry: Entry) -> None:
             tap(number, entry)
-            self.folding.track_entry(entry, self.log.shard)
+            self.compaction.track_entry(entry, self.log.shard)
 
-        self.log.on_append = hear
+        self.log.on_append = track
 
-    def fold(self) -> None:
-        number = self.folding.next_chunk
-        portions, _ = self.folding.compact(self.log.shard)
-        self.portions.update(enumerate(portions, number))
-        self.portions = {
-            number: it for number, it in self.portions.items() if number >= self.folding.first_needed_chunk
+    def compact(self) -> None:
+        number = self.compaction.next_chunk
+        chunks, _ = self.compaction.compact(self.log.shard)
+        self.chunks.update(enumerate(chunks, number))
+        self.chunks = {
+            number: stored for number, stored in self.chunks.items() if number >= self.compaction.first_needed_chunk
         }
 
-    def again(self) -> Shard:
+    def rebuild(self) -> Shard:
         """Return the shard that a restart would rebuild from the chunks."""
         shard = self.log.shard
-        again = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
-        chunk, plans = merge_chunks(reversed(self.portions.values()), shard.dead), export_schedules(shard)
+        rebuilt = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
+        chunk, schedules = merge_chunks(reversed(self.chunks.values()), shard.dead), export_schedules(shard)
         chunk.headers, chunk.schedules, chunk.occurrences = (
             shard.headers.from_number(0),
-            plans.schedules,
-            plans.occurrences,
+            schedules.schedules,
+            schedules.occurrences,
         )
-        again.import_chunk(chunk)
-        return again
+        rebuilt.import_chunk(chunk)
+        return rebuilt
 
     @property
-    def named_count(self) -> int:
-        return sum(len(it.removed) + len(it.contents.jobs) + len(it.contents.dead) for it in self.portions.values())
+    def mentioned_count(self) -> int:
+        return sum(
+            len(stored.removed) + len(stored.contents.jobs) + len(stored.contents.dead)
+            for stored in self.chunks.values()
+        )
 
 
-class Folds(Jobs):
+class CompactionMachine(JobMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.journal = [Kept(log) for log in self.node.engine.shards]
+        self.journal = [JournaledShard(log) for log in self.node.engine.shards]
 
     @rule()
-    def fold(self) -> None:
-        for kept in self.journal:
-            kept.fold()
-            again = kept.again()
-            again.check()
-            assert in_order(again) == in_order(kept.log.shard)
-            assert kept.named_count <= NAMED_MAX
+    def compact(self) -> None:
+        for journaled in self.journal:
+            journaled.compact()
+            rebuilt = journaled.rebuild()
+            rebuilt.check()
+            assert sorted_state(rebuilt) == sorted_state(journaled.log.shard)
+            assert journaled.mentioned_count <= MENTIONED_MAX_COUNT
 
     @rule()
-    def start_again(self) -> None:
+    def restart(self) -> None:
         """Simulate a restart, which continues with new compaction state."""
-        for kept in self.journal:
-            kept.fold()
-            size = sum(20 * len(it.removed) + 60 * len(it.contents.jobs) for it in kept.portions.values())
-            kept.folding = Compaction(kept.folding.next_chunk, size)
+        for journaled in self.journal:
+            journaled.compact()
+            size = sum(
+                20 * len(stored.removed) + 60 * len(stored.contents.jobs) for stored in journaled.chunks.values()
+            )
+            journaled.compaction = Compaction(journaled.compaction.next_chunk, size)
 
 
-def in_order(shard: Shard) -> dict[str, Any]:
+def sorted_state(shard: Shard) -> dict[str, Any]:
     """Return the shard's state with the records sorted by id, because a restart reorders them.
 
     Dead letters must keep their order, which decides the next eviction.
     """
-    seen = look(shard)
-    return seen | {"records": sorted(seen["records"], key=attrgetter("job"))}
+    state = comparable_state(shard)
+    return state | {"records": sorted(state["records"], key=attrgetter("job"))}
 
 
-TestFolds = Folds.TestCase
-TestFolds.settings = searched(100, 50)
+TestCompaction = CompactionMachine.TestCase
+TestCompaction.settings = search_settings(100, 50)

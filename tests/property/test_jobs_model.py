@@ -32,7 +32,7 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import NO_JOB, NO_PARAMS, Disposition, JobId, JobState, TaskSpec, child_job_id
 
 from ..conversations.harness import ME, Node
-from .searching import searched
+from .searching import search_settings
 
 SPECS = (
     TaskSpec("mail"),
@@ -53,32 +53,32 @@ STATES = {
 
 
 @dataclass
-class Known:
+class ModelJob:
     """The model of a live job or dead letter. `parent` is the broadcast of a child job; `shard_name` holds the job."""
 
     task: str
-    slice: str
+    shard_name: str
     state: str = "waiting"
     not_before_ms: int = 0
     attempt: int = 0
     tries: int = 0
-    cancel_asked: bool = False
+    cancel_requested: bool = False
     parent: JobId | None = None
 
     @property
-    def is_whole(self) -> bool:
+    def is_unsplit_broadcast(self) -> bool:
         return self.task == "clean" and self.parent is None and self.state == "waiting" and not self.attempt
 
 
-class Jobs(RuleBasedStateMachine):
+class JobMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.node = Node(limits=LIMITS)
-        self.known: dict[JobId, Known] = {}
+        self.known: dict[JobId, ModelJob] = {}
         self.tasks: set[str] = set()
         self.capacity = 0
-        self.held_before = 0
-        self.copies = [(log.shard, copy_by_entries(log)) for log in self.node.engine.shards]
+        self.previous_assigned_count = 0
+        self.replicas = [(log.shard, replica_from_entries(log)) for log in self.node.engine.shards]
         self.define({spec.name for spec in SPECS})
 
     def pick(self, choice: int, *states: str) -> JobId:
@@ -90,25 +90,27 @@ class Jobs(RuleBasedStateMachine):
 
     # --- the model ----------------------------------------------------------------------------------------------------
 
-    def close(self, job: JobId) -> Known:
+    def close(self, job: JobId) -> ModelJob:
         """Remove a finished job from the model, together with its parent."""
         known = self.known.pop(job)
         if known.parent is not None:
             self.known.pop(known.parent, None)
         return known
 
-    def die(self, job: JobId) -> None:
+    def dead_letter(self, job: JobId) -> None:
         known = self.close(job)
-        dead = [one for one, other in self.known.items() if (other.state, other.slice) == ("dead", known.slice)]
+        dead = [
+            one for one, other in self.known.items() if (other.state, other.shard_name) == ("dead", known.shard_name)
+        ]
         if len(dead) == LIMITS.dead_max_count:
             del self.known[dead[0]]
         self.known[job] = replace(known, state="dead", tries=known.tries + 1, parent=None)
 
-    def is_ready(self, known: Known) -> bool:
+    def is_ready(self, known: ModelJob) -> bool:
         due = known.not_before_ms <= self.node.now_ms
         return known.state == "waiting" and due and known.task in self.tasks
 
-    def judge(self) -> None:
+    def check_step(self) -> None:
         """Update the model after a step, and check the jobs that have started.
 
         Child jobs whose task is gone have finished, and ready broadcasts have been split.
@@ -118,26 +120,28 @@ class Jobs(RuleBasedStateMachine):
             if known.parent is not None and known.state == "waiting" and due and known.task not in self.tasks:
                 self.close(job)  # Only this member may run the child job.
         for job, known in list(self.known.items()):
-            if known.is_whole and self.is_ready(known):
+            if known.is_unsplit_broadcast and self.is_ready(known):
                 if self.capacity:
                     known.state = "broadcast"
-                    self.known[child_job_id(job, ME.rejoin_count.node)] = Known("clean", known.slice, parent=job)
+                    self.known[child_job_id(job, ME.rejoin_count.node)] = ModelJob(
+                        "clean", known.shard_name, parent=job
+                    )
                 else:
                     del self.known[job]
         for run in self.node.starts:
             if run.number:  # Occurrences start without an enqueue. For a broadcast, the run is that of its child.
                 parent = NO_JOB if run.header.scope == "all" else None
-                self.known.setdefault(run.job, Known(run.header.task, "delayed", parent=parent))
+                self.known.setdefault(run.job, ModelJob(run.header.task, "delayed", parent=parent))
             known = self.known[run.job]
             assert self.is_ready(known)
             assert run.header.task == known.task
             known.state = "assigned"
             known.attempt += 1
             assert (run.attempt, run.tries) == (known.attempt, known.tries + 1)
-        held = sum(known.state == "assigned" for known in self.known.values())
-        assert held <= max(self.capacity, self.held_before)
-        self.held_before = held
-        if held < self.capacity:
+        assigned_count = sum(known.state == "assigned" for known in self.known.values())
+        assert assigned_count <= max(self.capacity, self.previous_assigned_count)
+        self.previous_assigned_count = assigned_count
+        if assigned_count < self.capacity:
             assert not [job for job, known in self.known.items() if self.is_ready(known)]
 
     # --- steps ----------------------------------------------------------------------------------------------------
@@ -146,13 +150,13 @@ class Jobs(RuleBasedStateMachine):
     def define(self, tasks: set[str]) -> None:
         self.tasks = tasks
         self.node.define(*(spec for spec in SPECS if spec.name in tasks))
-        self.judge()
+        self.check_step()
 
     @rule(capacity=st.integers(0, 3))
     def change_capacity(self, capacity: int) -> None:
         self.capacity = capacity
         self.node.capacity(capacity)
-        self.judge()
+        self.check_step()
 
     @rule(
         task=st.sampled_from(["mail", "sms", "clean"]),
@@ -172,8 +176,8 @@ class Jobs(RuleBasedStateMachine):
             assert answer == Accepted(jobs)
             not_before_ms = self.node.now_ms + delay_ms + 1 if delay_ms else 0
             where = "delayed" if delay_ms or keyed else "own"
-            self.known.update((job, Known(task, where, not_before_ms=not_before_ms)) for job in jobs)
-        self.judge()
+            self.known.update((job, ModelJob(task, where, not_before_ms=not_before_ms)) for job in jobs)
+        self.check_step()
 
     @precondition(lambda self: self.has("waiting", "assigned", "broadcast", "dead"))
     @rule(choice=st.integers(0, 99))
@@ -181,29 +185,29 @@ class Jobs(RuleBasedStateMachine):
         job = self.pick(choice, "waiting", "assigned", "broadcast", "dead")
         if "mail" in self.tasks:
             assert self.node.ask(Enqueue("mail", [(job, NO_PARAMS)])) == Accepted([job])
-        self.judge()
+        self.check_step()
 
     @precondition(lambda self: self.has("assigned"))
     @rule(choice=st.integers(0, 99))
     def start(self, choice: int) -> None:
         self.node.started(self.pick(choice, "assigned"))
-        self.judge()
+        self.check_step()
 
     @precondition(lambda self: self.has("assigned"))
     @rule(choice=st.integers(0, 99), verdict=st.sampled_from(Disposition), delay_ms=st.sampled_from([1, 60]))
-    def finish(self, choice: int, verdict: Disposition, delay_ms: int) -> None:
+    def finish(self, choice: int, disposition: Disposition, delay_ms: int) -> None:
         job = self.pick(choice, "assigned")
         known = self.known[job]
-        again = verdict in (Disposition.RETRY, Disposition.SNOOZE) and not known.cancel_asked
-        self.node.finished(job, verdict, delay_ms=delay_ms)
+        again = disposition in (Disposition.RETRY, Disposition.SNOOZE) and not known.cancel_requested
+        self.node.finished(job, disposition, delay_ms=delay_ms)
         if again:
             known.state, known.not_before_ms = "waiting", self.node.now_ms + delay_ms + 1
-            known.tries += verdict is Disposition.RETRY
-        elif verdict is Disposition.DEAD:
-            self.die(job)
+            known.tries += disposition is Disposition.RETRY
+        elif disposition is Disposition.DEAD:
+            self.dead_letter(job)
         else:
             self.close(job)
-        self.judge()
+        self.check_step()
 
     @precondition(lambda self: self.has("waiting", "assigned", "broadcast", "dead"))
     @rule(choice=st.integers(0, 99))
@@ -218,8 +222,8 @@ class Jobs(RuleBasedStateMachine):
             self.close(touched[0])
         elif state != "dead":
             assert self.node.stops == touched
-            self.known[touched[0]].cancel_asked = True
-        self.judge()
+            self.known[touched[0]].cancel_requested = True
+        self.check_step()
 
     @precondition(lambda self: self.has("dead"))
     @rule(choice=st.integers(0, 99))
@@ -229,7 +233,7 @@ class Jobs(RuleBasedStateMachine):
         known = self.known.pop(job)
         known.state, known.tries, known.not_before_ms, known.cancel_requested = "waiting", 0, 0, False
         self.known[job] = known
-        self.judge()
+        self.check_step()
 
     @precondition(lambda self: self.has("dead"))
     @rule(choice=st.integers(0, 99))
@@ -237,22 +241,22 @@ class Jobs(RuleBasedStateMachine):
         job = self.pick(choice, "dead")
         assert self.node.ask(DiscardDeadLetter(job)) == ActionResult(True)
         del self.known[job]
-        self.judge()
+        self.check_step()
 
     @rule(task=st.sampled_from(["tick", "sweep"]), stop=st.booleans())
     def stop_or_start(self, task: str, stop: bool) -> None:
         self.node.ask(StopTask(task) if stop else StartTask(task))
-        self.judge()
+        self.check_step()
 
     @rule(duration_ms=st.sampled_from([0, 1, 2, 49, 60, 400, 3000]))
-    def tick(self, span_ms: int) -> None:
-        self.node.tick(span_ms)
-        self.judge()
+    def tick(self, duration_ms: int) -> None:
+        self.node.tick(duration_ms)
+        self.check_step()
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def every_job_is_where_the_model_says(self) -> None:
+    def jobs_match_the_model(self) -> None:
         listed = {info.job: info for info in (*self.node.jobs(), *self.node.jobs(dead=True))}
         for job, known in self.known.items():
             info = listed.pop(job, None) or self.node.find(job)
@@ -262,41 +266,41 @@ class Jobs(RuleBasedStateMachine):
         assert all(info.number for info in listed.values())
 
     @invariant()
-    def a_copy_made_of_entries_alone_is_equal(self) -> None:
-        for shard, copy in self.copies:
-            copy.finished.clear()
-            copy.check()
-            assert look(shard) == look(copy)
+    def replica_equals_its_shard(self) -> None:
+        for shard, replica in self.replicas:
+            replica.finished.clear()
+            replica.check()
+            assert comparable_state(shard) == comparable_state(replica)
 
 
-def copy_by_entries(log: ShardLog) -> Shard:
+def replica_from_entries(log: ShardLog) -> Shard:
     """Return a replica that receives every future entry of the log."""
     shard = log.shard
-    copy = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
+    replica = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
 
     def tap(number: int, entry: Entry) -> None:
         assert number == log.last_index
-        copy.apply(entry)
+        replica.apply(entry)
 
     log.on_append = tap
-    return copy
+    return replica
 
 
-def look(shard: Shard) -> dict[str, Any]:
+def comparable_state(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard. Starts are left out, because no entry records them."""
-    seen = {
+    state_by_name = {
         name: getattr(shard, name)
         for name in ("ready", "delayed", "broadcasts", "schedules", "occurrences", "keyed", "bytes")
     }
     for name, records in (("records", shard.peek_records()), ("dead", shard.dead)):
-        seen[name] = [
+        state_by_name[name] = [
             replace(
                 record, started_at_ms=0, state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state
             )
             for record in records.values()
         ]
-    return seen
+    return state_by_name
 
 
-TestJobs = Jobs.TestCase
-TestJobs.settings = searched(150, 40)
+TestJobs = JobMachine.TestCase
+TestJobs.settings = search_settings(150, 40)

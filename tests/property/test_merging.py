@@ -62,7 +62,7 @@ from zhero.core.schema.values import (
     occurrence_id,
 )
 
-from .searching import searched
+from .searching import search_settings
 
 if TYPE_CHECKING:
     from zhero.core.dispatch.waiters import Waiters
@@ -74,25 +74,25 @@ FAILED, CANCELLED = Outcome(Status.FAILED), Outcome(Status.CANCELLED)
 NONE = BroadcastState({}, {})
 IDS = [JobId(number) for number in range(1, 7)]
 
-Said = list[tuple[int, int, bool]]
+Choices = list[tuple[int, int, bool]]
 """Random choices for each entry: the job, one of the entries that its state allows, and an entry-specific flag."""
 
 steps = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 11), st.booleans()), max_size=25)
 
 
-def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) -> list[Entry]:
+def possible_entries(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) -> list[Entry]:
     """Return the entries that the job's current state allows."""
     state, info = shard.state(job), shard.info(job)
     if info is None:
         if job in shard.results or job not in IDS:
             return []
         return [Put(HEADERS[job % 3], [(job, b"12")], at_ms, at_ms + 50 if flag else 0, keyed=job == 1)]
-    whole = info.scope == "all" and not info.parent
+    is_broadcast = info.scope == "all" and not info.parent
     entries: dict[JobState, list[Entry]] = {
         JobState.DELAYED: [Due([job]), Done([job], [CANCELLED], at_ms)],
         JobState.READY: [
             BroadcastStarted(job, [A, B] if flag else [C], [], at_ms)
-            if whole
+            if is_broadcast
             else Assigned([job], (A, B, C)[choice % 3]),
             Done([job], [CANCELLED], at_ms),
         ],
@@ -112,41 +112,41 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
     return entries[state]
 
 
-def live_through(log: ShardLog, said: Said, at_ms: int) -> None:
+def apply_choices(log: ShardLog, choices: Choices, at_ms: int) -> None:
     shard = log.shard
-    for number, (which, choice, flag) in enumerate(said):
-        jobs = [*IDS, *(part for parts in shard.broadcasts.values() for part in parts.pending)]
-        entries = entries_of(shard, jobs[which % len(jobs)], choice, flag, at_ms + number)
+    for number, (which, choice, flag) in enumerate(choices):
+        jobs = [*IDS, *(child for broadcast in shard.broadcasts.values() for child in broadcast.pending)]
+        entries = possible_entries(shard, jobs[which % len(jobs)], choice, flag, at_ms + number)
         if entries:
             log.append(entries[choice % len(entries)])
     shard.finished.clear()
     shard.check()
 
 
-def copy_of(shard: Shard, home: Incarnation) -> ShardLog:
-    copy = Shard("own", home, 1, LIMITS)
+def copy_of(shard: Shard, primary: Incarnation) -> ShardLog:
+    copy = Shard("own", primary, 1, LIMITS)
     for chunk in (*export_all(shard), export_schedules(shard)):
         copy.import_chunk(chunk)
     return ShardLog(copy)
 
 
-def seen(shard: Shard) -> dict[JobId, tuple[object, ...]]:
+def job_states(shard: Shard) -> dict[JobId, tuple[object, ...]]:
     live = {job: shard.info(job) for job in (*shard.live(), *shard.dead)}
     return {
-        job: (it.state, it.task, it.params, it.attempt, it.tries, it.node, it.run_at_ms, it.parent)
-        for job, it in live.items()
-        if it is not None
+        job: (item.state, item.task, item.params, item.attempt, item.tries, item.node, item.run_at_ms, item.parent)
+        for job, item in live.items()
+        if item is not None
     }
 
 
 @given(steps)
-@searched(150)
-def test_exported_chunks_reproduce_the_shard(said: Said) -> None:
+@search_settings(150)
+def test_exported_chunks_reproduce_the_shard(said: Choices) -> None:
     log = ShardLog(Shard("own", A, 1, LIMITS))
-    live_through(log, said, 1_000)
+    apply_choices(log, said, 1_000)
     copy = copy_of(log.shard, A).shard
     copy.check()
-    assert seen(copy) == seen(log.shard)
+    assert job_states(copy) == job_states(log.shard)
     assert (copy.keyed, copy.bytes, copy.assigned_counts) == (
         log.shard.keyed,
         log.shard.bytes,
@@ -158,21 +158,21 @@ def test_exported_chunks_reproduce_the_shard(said: Said) -> None:
 
 
 @given(steps, steps, steps)
-@searched(400)
+@search_settings(400)
 def test_diverged_shards_merge_without_losing_jobs(
-    first: Said,
-    of_one: Said,
-    of_other: Said,
+    first: Choices,
+    of_one: Choices,
+    of_other: Choices,
 ) -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
-    live_through(one, first, 1_000)
+    apply_choices(one, first, 1_000)
     other = copy_of(one.shard, B)
     dead = set(one.shard.dead)
-    live_through(one, of_one, 2_000)
-    live_through(other, of_other, 2_000)
-    before = {"one": seen(one.shard), "other": seen(other.shard)}
-    ended = {name: {job for job in IDS if job in it.shard.results} for name, it in (("one", one), ("other", other))}
-    follower = copy_of(other.shard, C).shard
+    apply_choices(one, of_one, 2_000)
+    apply_choices(other, of_other, 2_000)
+    before = {"one": job_states(one.shard), "other": job_states(other.shard)}
+    ended = {name: {job for job in IDS if job in item.shard.results} for name, item in (("one", one), ("other", other))}
+    replica = copy_of(other.shard, C).shard
     entries: list[Entry] = []
     other.on_append = lambda number, entry: entries.append(entry)
     chunks: list[Chunk] = [*export_all(one.shard), export_schedules(one.shard)]
@@ -181,63 +181,63 @@ def test_diverged_shards_merge_without_losing_jobs(
     shard = other.shard
     shard.check()
     for entry in entries:
-        follower.apply(entry)
-    follower.check()
-    assert seen(follower) == seen(shard)
-    after = seen(shard)
+        replica.apply(entry)
+    replica.check()
+    assert job_states(replica) == job_states(shard)
+    after = job_states(shard)
     for job in IDS:
         was = [before[name].get(job) for name in ("one", "other")]
-        over = [job in ended[name] for name in ("one", "other")]
-        states = [None if it is None else it[0] for it in was]
-        is_live = [it is not None and it is not JobState.DEAD for it in states]
-        if any(is_live) and not any(over):
-            by_its_parts = JobState.BROADCAST in states and job in shard.results
-            assert by_its_parts or job in after, (job, states)
-            assert by_its_parts or after[job][0] is not JobState.DEAD
-        if any(over) and not any(is_live):
+        has_finished = [job in ended[name] for name in ("one", "other")]
+        states = [None if item is None else item[0] for item in was]
+        is_live = [item is not None and item is not JobState.DEAD for item in states]
+        if any(is_live) and not any(has_finished):
+            finished_via_children = JobState.BROADCAST in states and job in shard.results
+            assert finished_via_children or job in after, (job, states)
+            assert finished_via_children or after[job][0] is not JobState.DEAD
+        if any(has_finished) and not any(is_live):
             assert job not in after or after[job][0] is JobState.DEAD
         if job in dead and JobState.DEAD in states and any(is_live):
             assert after[job][0] is not JobState.DEAD, (job, states)
-        if JobState.DEAD in states and not any(over[place] and states[place] is None for place in (0, 1)):
-            assert job in after, (job, states, over)
+        if JobState.DEAD in states and not any(has_finished[place] and states[place] is None for place in (0, 1)):
+            assert job in after, (job, states, has_finished)
 
 
-rounds = st.tuples(st.integers(2, 4), st.sampled_from(["finished", "waiting", "started"]))
+occurrences = st.tuples(st.integers(2, 4), st.sampled_from(["finished", "waiting", "started"]))
 """The number and the state of a schedule's last occurrence."""
 
 
-def with_round(home: Incarnation, number: int, state: str) -> ShardLog:
-    log = ShardLog(Shard("delayed", home, 1, LIMITS))
+def shard_with_occurrence(primary: Incarnation, number: int, state: str) -> ShardLog:
+    log = ShardLog(Shard("delayed", primary, 1, LIMITS))
     job = occurrence_id("tick", number)
     log.append(ScheduleSet("tick", 100, False, number - 1, 1_000 + number))
     log.append(ScheduleAdvanced(Header("tick"), job, number, 1_000 + number, 0))
     if state != "waiting":
-        log.append(Assigned([job], home))
+        log.append(Assigned([job], primary))
     if state == "finished":
         log.append(Done([job], [SUCCEEDED], 1_050))
     return log
 
 
-@given(rounds, rounds)
+@given(occurrences, occurrences)
 def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
     first: tuple[int, str], second: tuple[int, str]
 ) -> None:
     (number, state), behind = max(first, second), min(first, second)
     for into, other in ((first, second), (second, first)):
-        log, given_one = with_round(A, *into), with_round(B, *other)
-        for chunk in (*export_all(given_one.shard), export_schedules(given_one.shard)):
+        log, incoming = shard_with_occurrence(A, *into), shard_with_occurrence(B, *other)
+        for chunk in (*export_all(incoming.shard), export_schedules(incoming.shard)):
             merge(log, chunk, ShardId("delayed", B, 1), 3_000)
         shard = log.shard
         shard.check()
         assert shard.schedules["tick"].number == number
         if behind[1] == "waiting" and behind[0] < number:
-            goes_on = [] if state == "finished" else [occurrence_id("tick", number)]
-            assert list(shard.live()) == goes_on
-            assert shard.schedules["tick"].running == (goes_on or [NO_JOB])[0]
+            live_jobs = [] if state == "finished" else [occurrence_id("tick", number)]
+            assert list(shard.live()) == live_jobs
+            assert shard.schedules["tick"].running == (live_jobs or [NO_JOB])[0]
 
 
 def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
-    log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
+    log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
@@ -251,15 +251,15 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
 
 @pytest.mark.parametrize("how", ["worker is gone", "worker lacks the job"])
 def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> None:
-    log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
+    log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
     if how == "worker is gone":
         requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD, is_progress_unknown=True)
     else:
-        roster = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
-        Dispositions(roster, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)
+        member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
+        Dispositions(member_list, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.live()) == []
     outcome = log.shard.results.outcome(job)
@@ -336,10 +336,10 @@ def test_broadcast_split_on_the_other_side_keeps_its_child_jobs() -> None:
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)
     one.append(BroadcastStarted(IDS[0], [A, B], [], 1_010))
-    (part, *_) = one.shard.broadcasts[IDS[0]].pending
-    one.append(Assigned([part], A))
+    (child, *_) = one.shard.broadcasts[IDS[0]].pending
+    one.append(Assigned([child], A))
     for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
     assert other.shard.state(IDS[0]) is JobState.BROADCAST
-    assert other.shard.state(part) is JobState.ASSIGNED  # The child job is already assigned.
+    assert other.shard.state(child) is JobState.ASSIGNED  # The child job is already assigned.

@@ -30,13 +30,13 @@ from zhero.sim.story import InvariantViolation
 from zhero.sim.workload import ENQUEUED_TASKS, PERIODIC_TASKS
 from zhero.sim.world import Simulation
 
-CALLED = [kind.spec.name for kind in ENQUEUED_TASKS]
-ROUNDS = [kind.spec.name for kind in PERIODIC_TASKS]
+TASK_NAMES = [kind.spec.name for kind in ENQUEUED_TASKS]
+PERIODIC_NAMES = [kind.spec.name for kind in PERIODIC_TASKS]
 PARAMS = [b"\x80", b"\x81\xa1n\x01", b"\x81\xa1n\xd9\x20" + b"x" * 32]
-SPANS_MS = st.sampled_from([0, 1, 7, 100, 1500, 10_000])
+DURATIONS_MS = st.sampled_from([0, 1, 7, 100, 1500, 10_000])
 
 
-class AnyWorld(RuleBasedStateMachine):
+class SingleNodeMachine(RuleBasedStateMachine):
     """One node and one caller. Hypothesis makes the choices that a seed normally makes, and shrinks a failure."""
 
     jobs = Bundle("jobs")
@@ -46,12 +46,12 @@ class AnyWorld(RuleBasedStateMachine):
         self.simulation = Simulation(seed, generates_load=False)
         self.do(self.simulation.start)
 
-    def do(self, act: Any) -> None:
+    def do(self, action: Any) -> None:
         """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
-            act()
-        except InvariantViolation as broken:
-            broken.attach_trace(self.simulation.trace)
+            action()
+        except InvariantViolation as violation:
+            violation.attach_trace(self.simulation.trace)
             raise
 
     def ask(self, call: Call) -> Any:
@@ -59,14 +59,14 @@ class AnyWorld(RuleBasedStateMachine):
         self.do(lambda: ref.append(self.simulation.local_caller.call(call)))
         return self.simulation.local_caller.answers.get(ref[0])
 
-    def pass_time(self, span_ms: int) -> None:
-        self.do(lambda: self.simulation.run_until(self.simulation.now_us + span_ms * 1000))
+    def pass_time(self, duration_ms: int) -> None:
+        self.do(lambda: self.simulation.run_until(self.simulation.now_us + duration_ms * 1000))
 
     @rule(
         target=jobs,
-        task=st.sampled_from(CALLED),
+        task=st.sampled_from(TASK_NAMES),
         count=st.sampled_from([1, 1, 2, 9]),
-        delay_ms=SPANS_MS,
+        delay_ms=DURATIONS_MS,
         priority=st.sampled_from([None, -7, 7]),
         params=st.sampled_from(PARAMS),
     )
@@ -76,8 +76,8 @@ class AnyWorld(RuleBasedStateMachine):
         answer = self.ask(Enqueue(task, jobs, priority, None, delay_ms))
         return multiple(*answer.jobs[:2]) if isinstance(answer, Accepted) else multiple()
 
-    @rule(target=jobs, task=st.sampled_from(CALLED), key=st.sampled_from("ab"), delay_ms=SPANS_MS)
-    def enqueue_under_an_id_of_ones_own(self, task: str, key: str, delay_ms: int) -> JobId:
+    @rule(target=jobs, task=st.sampled_from(TASK_NAMES), key=st.sampled_from("ab"), delay_ms=DURATIONS_MS)
+    def enqueue_with_custom_id(self, task: str, key: str, delay_ms: int) -> JobId:
         job = keyed_id(task, key)
         self.ask(Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
@@ -91,19 +91,19 @@ class AnyWorld(RuleBasedStateMachine):
         self.ask(ListJobs(dead=dead))
         self.ask(CountJobs())
 
-    @rule(task=st.sampled_from(ROUNDS), kind=st.sampled_from([StopTask, StartTask]))
+    @rule(task=st.sampled_from(PERIODIC_NAMES), kind=st.sampled_from([StopTask, StartTask]))
     def stop_or_start(self, task: str, kind: Any) -> None:
         self.ask(kind(task))
 
-    @rule(task=st.sampled_from(ROUNDS), delay_ms=SPANS_MS)
+    @rule(task=st.sampled_from(PERIODIC_NAMES), delay_ms=DURATIONS_MS)
     def schedule(self, task: str, delay_ms: int) -> None:
         self.ask(Enqueue(task, [(self.simulation.local_caller.ids().take(), PARAMS[0])], delay_ms=delay_ms))
 
     @rule(which=st.integers(0, 30))
-    def cancel_the_round_to_come(self, which: int) -> None:
-        rounds = self.simulation.node.plans.next_occurrences()
-        if rounds:
-            self.ask(CancelJob(rounds[which % len(rounds)][1]))
+    def cancel_next_occurrence(self, which: int) -> None:
+        occurrences = self.simulation.node.plans.next_occurrences()
+        if occurrences:
+            self.ask(CancelJob(occurrences[which % len(occurrences)][1]))
 
     @rule()
     def reload(self) -> None:
@@ -114,23 +114,23 @@ class AnyWorld(RuleBasedStateMachine):
         self.do(lambda: self.simulation.node.executor.resize(slots))
 
     @precondition(lambda self: not self.simulation.node.is_paused)
-    @rule(span_ms=st.sampled_from([10, 3000, 60_000]))
-    def pause(self, span_ms: int) -> None:
-        self.simulation.node.loop.pause(span_ms)
+    @rule(duration_ms=st.sampled_from([10, 3000, 60_000]))
+    def pause(self, duration_ms: int) -> None:
+        self.simulation.node.loop.pause(duration_ms)
 
-    @rule(span_ms=SPANS_MS)
-    def let_time_pass(self, span_ms: int) -> None:
-        self.pass_time(span_ms)
+    @rule(duration_ms=DURATIONS_MS)
+    def let_time_pass(self, duration_ms: int) -> None:
+        self.pass_time(duration_ms)
 
     def teardown(self) -> None:
         if hasattr(self, "simulation"):
             self.do(self.simulation.check_liveness)
 
 
-PLACES = st.integers(0, 2)
+HOSTS = st.integers(0, 2)
 
 
-class AnyCluster(RuleBasedStateMachine):
+class ClusterMachine(RuleBasedStateMachine):
     """Three hosts with at most one process each.
 
     At the end, the surviving members must agree, and all jobs that they accepted must finish.
@@ -141,56 +141,56 @@ class AnyCluster(RuleBasedStateMachine):
     @initialize(
         seed=st.integers(0, 10), knows=st.sampled_from(["all", "first"]), profile=st.sampled_from(["lan", "fast"])
     )
-    def begin(self, seed: int, knows: Any, profile: str) -> None:
+    def begin(self, seed: int, seeds: Any, profile: str) -> None:
         self.simulation = Simulation(
-            seed, generates_load=False, scenario=Scenario(nodes=3, hosts=3, seeds=knows, profile=profile)
+            seed, generates_load=False, scenario=Scenario(nodes=3, hosts=3, seeds=seeds, profile=profile)
         )
         self.do(self.simulation.start)
         self.let_time_pass(1500)
 
-    def do(self, act: Any) -> None:
+    def do(self, action: Any) -> None:
         """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
-            act()
-        except InvariantViolation as broken:
-            broken.attach_trace(self.simulation.trace)
+            action()
+        except InvariantViolation as violation:
+            violation.attach_trace(self.simulation.trace)
             raise
 
-    def on_living(self, which: int, act: Any) -> None:
+    def if_alive(self, which: int, action: Any) -> None:
         node = self.simulation.addresses[which].live_node
         if node is not None:
-            self.do(lambda: act(node))
+            self.do(lambda: action(node))
 
-    @rule(which=PLACES, effects_count=st.sampled_from([None, 0, 1, 3]))
+    @rule(which=HOSTS, effects_count=st.sampled_from([None, 0, 1, 3]))
     def crash(self, which: int, effects_count: int | None) -> None:
-        self.on_living(which, lambda node: node.crash(effects_count))
+        self.if_alive(which, lambda node: node.crash(effects_count))
 
-    @rule(which=PLACES)
+    @rule(which=HOSTS)
     def restart(self, which: int) -> None:
         if self.simulation.addresses[which].live_node is None:
             self.do(lambda: self.simulation.start_at(self.simulation.addresses[which]))
 
-    @rule(which=PLACES)
+    @rule(which=HOSTS)
     def leave(self, which: int) -> None:
-        place = self.simulation.addresses[which]
-        if place.live_node is not None and place.local_caller is not None:
-            ask = place.local_caller.call
+        host = self.simulation.addresses[which]
+        if host.live_node is not None and host.local_caller is not None:
+            ask = host.local_caller.call
             self.do(lambda: ask(Leave(0)))
 
-    @rule(which=PLACES, span_ms=st.sampled_from([100, 3000, 20_000]))
-    def pause(self, which: int, span_ms: int) -> None:
-        self.on_living(which, lambda node: node.loop.pause(span_ms))
+    @rule(which=HOSTS, duration_ms=st.sampled_from([100, 3000, 20_000]))
+    def pause(self, which: int, duration_ms: int) -> None:
+        self.if_alive(which, lambda node: node.loop.pause(duration_ms))
 
-    @rule(which=PLACES, span_ms=st.sampled_from([2000, 20_000]))
-    def block(self, which: int, span_ms: int) -> None:
-        self.on_living(which, lambda node: node.loop.block(span_ms))
+    @rule(which=HOSTS, duration_ms=st.sampled_from([2000, 20_000]))
+    def block(self, which: int, duration_ms: int) -> None:
+        self.if_alive(which, lambda node: node.loop.block(duration_ms))
 
-    @rule(one=PLACES, other=PLACES)
+    @rule(one=HOSTS, other=HOSTS)
     def cut_one_way(self, one: int, other: int) -> None:
         if one != other:
             self.simulation.routes.cut(self.simulation.addresses[one].name, self.simulation.addresses[other].name)
 
-    @rule(one=PLACES, other=PLACES)
+    @rule(one=HOSTS, other=HOSTS)
     def heal(self, one: int, other: int) -> None:
         self.do(
             lambda: self.simulation.routes.heal(
@@ -198,7 +198,7 @@ class AnyCluster(RuleBasedStateMachine):
             )
         )
 
-    @rule(one=PLACES, other=PLACES)
+    @rule(one=HOSTS, other=HOSTS)
     def lose_connections(self, one: int, other: int) -> None:
         if one != other:
             self.do(
@@ -208,17 +208,17 @@ class AnyCluster(RuleBasedStateMachine):
             )
 
     def ask(self, which: int, call: Call) -> None:
-        place = self.simulation.addresses[which]
-        if place.live_node is not None and place.local_caller is not None:
-            ask = place.local_caller.call
+        host = self.simulation.addresses[which]
+        if host.live_node is not None and host.local_caller is not None:
+            ask = host.local_caller.call
             self.do(lambda: ask(call))
 
     @rule(
         target=jobs,
-        which=PLACES,
-        task=st.sampled_from(CALLED),
+        which=HOSTS,
+        task=st.sampled_from(TASK_NAMES),
         count=st.sampled_from([1, 1, 2, 9]),
-        delay_ms=SPANS_MS,
+        delay_ms=DURATIONS_MS,
         params=st.sampled_from(PARAMS),
     )
     def enqueue(self, which: int, task: str, count: int, delay_ms: int, params: bytes) -> Any:
@@ -229,31 +229,31 @@ class AnyCluster(RuleBasedStateMachine):
         self.ask(which, Enqueue(task, jobs, delay_ms=delay_ms))
         return multiple(*[job for job, _ in jobs[:2]])
 
-    @rule(target=jobs, which=PLACES, task=st.sampled_from(CALLED), key=st.sampled_from("ab"), delay_ms=SPANS_MS)
-    def enqueue_under_an_id_of_ones_own(self, which: int, task: str, key: str, delay_ms: int) -> JobId:
+    @rule(target=jobs, which=HOSTS, task=st.sampled_from(TASK_NAMES), key=st.sampled_from("ab"), delay_ms=DURATIONS_MS)
+    def enqueue_with_custom_id(self, which: int, task: str, key: str, delay_ms: int) -> JobId:
         job = keyed_id(task, key)
         self.ask(which, Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
 
     @rule(
-        which=PLACES,
+        which=HOSTS,
         job=jobs,
         kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]),
     )
     def ask_about(self, which: int, job: JobId, kind: Any) -> None:
         self.ask(which, kind(job))
 
-    @rule(which=PLACES, task=st.sampled_from(ROUNDS), kind=st.sampled_from([StopTask, StartTask]))
+    @rule(which=HOSTS, task=st.sampled_from(PERIODIC_NAMES), kind=st.sampled_from([StopTask, StartTask]))
     def stop_or_start(self, which: int, task: str, kind: Any) -> None:
         self.ask(which, kind(task))
 
-    @rule(which=PLACES)
+    @rule(which=HOSTS)
     def ask_all(self, which: int) -> None:
         self.ask(which, CountJobs())
 
-    @rule(span_ms=st.sampled_from([1, 100, 1500, 10_000]))
-    def let_time_pass(self, span_ms: int) -> None:
-        self.do(lambda: self.simulation.run_until(self.simulation.now_us + span_ms * 1000))
+    @rule(duration_ms=st.sampled_from([1, 100, 1500, 10_000]))
+    def let_time_pass(self, duration_ms: int) -> None:
+        self.do(lambda: self.simulation.run_until(self.simulation.now_us + duration_ms * 1000))
 
     def teardown(self) -> None:
         if hasattr(self, "simulation"):
@@ -271,7 +271,7 @@ def _thorough(examples: int, steps: int, *, shrinks: bool) -> settings:
     )
 
 
-AnyWorld.TestCase.settings = _thorough(60, 30, shrinks=True)
-AnyCluster.TestCase.settings = _thorough(25, 25, shrinks="ZHERO_SHRINK" in os.environ)  # Shrinking takes very long.
-TestAnyWorld = AnyWorld.TestCase
-TestAnyCluster = AnyCluster.TestCase
+SingleNodeMachine.TestCase.settings = _thorough(60, 30, shrinks=True)
+ClusterMachine.TestCase.settings = _thorough(25, 25, shrinks="ZHERO_SHRINK" in os.environ)  # Shrinking takes very long.
+TestSingleNode = SingleNodeMachine.TestCase
+TestCluster = ClusterMachine.TestCase

@@ -21,88 +21,88 @@ from zhero.core.schema.entries import Entry
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.validation import is_valid_chunk
 
-from .searching import searched
-from .test_jobs_model import LIMITS, Jobs, look
+from .searching import search_settings
+from .test_jobs_model import LIMITS, JobMachine, comparable_state
 
-PIECE_BYTES = 60
+CHUNK_BYTES = 60
 """A chunk size that fits one or two jobs."""
 
 
 @dataclass
-class Telling:
+class OpenSnapshot:
     """A snapshot in progress. `expected` is the state of the shard when the snapshot started."""
 
     log: ShardLog
     snapshot: Snapshot = field(init=False)
-    pieces: Iterator[Chunk] = field(init=False)
-    seen: dict[str, Any] = field(init=False)
-    told: list[Chunk] = field(default_factory=list[Chunk])
+    chunks: Iterator[Chunk] = field(init=False)
+    expected: dict[str, Any] = field(init=False)
+    received: list[Chunk] = field(default_factory=list[Chunk])
 
     def __post_init__(self) -> None:
-        self.seen = deepcopy(in_order(self.log.shard))
-        self.snapshot = Snapshot(self.log.shard, PIECE_BYTES, self.log.shard.results.jobs())
-        self.pieces = self.snapshot.chunks()
+        self.expected = deepcopy(sorted_state(self.log.shard))
+        self.snapshot = Snapshot(self.log.shard, CHUNK_BYTES, self.log.shard.results.jobs())
+        self.chunks = self.snapshot.chunks()
 
-    def tell(self) -> bool:
+    def read_chunk(self) -> bool:
         """Read the next chunk, and return whether there was one."""
-        piece = next(self.pieces, None)
-        if piece is not None:
-            self.told.append(deepcopy(piece))
-        return piece is not None
+        chunk = next(self.chunks, None)
+        if chunk is not None:
+            self.received.append(deepcopy(chunk))
+        return chunk is not None
 
-    def copy(self) -> Shard:
+    def replica(self) -> Shard:
         """Return the replica that a backup would build from the chunks."""
         shard = self.log.shard
-        copy = Shard(shard.name, shard.primary, shard.epoch, LIMITS, can_dispatch=False)
-        for piece in (*self.told, self.snapshot.schedules_chunk):
-            assert is_valid_chunk(piece)
-            copy.import_chunk(piece)
-        return copy
+        replica = Shard(shard.name, shard.primary, shard.epoch, LIMITS, can_dispatch=False)
+        for chunk in (*self.received, self.snapshot.schedules_chunk):
+            assert is_valid_chunk(chunk)
+            replica.import_chunk(chunk)
+        return replica
 
 
-class Snapshots(Jobs):
+class SnapshotMachine(JobMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.telling: list[Telling] = []
+        self.open_snapshots: list[OpenSnapshot] = []
         for log in self.node.engine.shards:
             for name in ("apply", "extend_last_put"):
-                setattr(log.shard, name, partial(self.take, log, getattr(log.shard, name)))
+                setattr(log.shard, name, partial(self.apply_entry, log, getattr(log.shard, name)))
 
-    def take(self, log: ShardLog, take: Callable[[Entry], None], entry: Entry) -> None:
+    def apply_entry(self, log: ShardLog, apply: Callable[[Entry], None], entry: Entry) -> None:
         """Let the open snapshots preserve the old state, then apply the entry."""
-        for it in self.telling:
-            if it.log is log:
-                it.snapshot.preserve_before(entry)
-        take(entry)
+        for pending in self.open_snapshots:
+            if pending.log is log:
+                pending.snapshot.preserve_before(entry)
+        apply(entry)
 
     @rule()
     def begin(self) -> None:
-        self.telling += [Telling(log) for log in self.node.engine.shards]
+        self.open_snapshots += [OpenSnapshot(log) for log in self.node.engine.shards]
 
     @rule()
-    def tell(self) -> None:
-        for it in list(self.telling):
-            if not it.tell():
-                self.telling.remove(it)
-                assert in_order(it.copy()) == it.seen
+    def read_chunk(self) -> None:
+        for pending in list(self.open_snapshots):
+            if not pending.read_chunk():
+                self.open_snapshots.remove(pending)
+                assert sorted_state(pending.replica()) == pending.expected
 
     def teardown(self) -> None:
-        for it in self.telling:
-            while it.tell():
+        for pending in self.open_snapshots:
+            while pending.read_chunk():
                 pass
-            assert in_order(it.copy()) == it.seen
+            assert sorted_state(pending.replica()) == pending.expected
 
 
-def in_order(shard: Shard) -> dict[str, Any]:
+def sorted_state(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard, with the records sorted by id because a replica may reorder them."""
-    seen = look(shard)
+    state = comparable_state(shard)
     queued = {
-        queue: [(job, shard.headers.header_of(held), held[4:]) for job, held in seen.pop(queue).items()]
+        queue: [(job, shard.headers.header_of(packed), packed[4:]) for job, packed in state.pop(queue).items()]
         for queue in ("ready", "delayed")
     }
-    remembered = {job: (shard.results.outcome(job), shard.results.child_outcomes(job)) for job in shard.results.jobs()}
-    return seen | queued | {"records": sorted(seen["records"], key=attrgetter("job")), "results": remembered}
+    results = {job: (shard.results.outcome(job), shard.results.child_outcomes(job)) for job in shard.results.jobs()}
+    return state | queued | {"records": sorted(state["records"], key=attrgetter("job")), "results": results}
 
 
-TestSnapshots = Snapshots.TestCase
-TestSnapshots.settings = searched(150, 50)
+TestSnapshots = SnapshotMachine.TestCase
+TestSnapshots.settings = search_settings(150, 50)

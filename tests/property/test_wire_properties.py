@@ -19,7 +19,7 @@ from zhero.core.schema.messages import AppendEntries, Frame
 from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
 from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
-from .searching import searched
+from .searching import search_settings
 
 TAG = wire.cluster_tag("garden")
 HEADER = b"zh\x01"
@@ -61,7 +61,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
 
 
 FRAMES = values(Frame)
-LIVES = values(Incarnation)
+INCARNATIONS = values(Incarnation)
 JUNK = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=5) | st.binary(),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
@@ -73,24 +73,24 @@ JUNK = st.recursive(
 
 @pytest.mark.parametrize("kind", TYPE_IDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
-@searched(20)
+@search_settings(20)
 def test_each_message_type_round_trips(kind: type, data: st.DataObject) -> None:
-    said = data.draw(values(kind))
-    if isinstance(said, Call):
-        said = ClientRequest(1, said)
-    elif isinstance(said, Answer):
-        said = ClientResponse(1, said)
-    elif isinstance(said, Entry):
-        said = AppendEntries(data.draw(values(ShardId)), 1, [said])
-    comes_back(Frame(data.draw(LIVES), None, [said]))
+    message = data.draw(values(kind))
+    if isinstance(message, Call):
+        message = ClientRequest(1, message)
+    elif isinstance(message, Answer):
+        message = ClientResponse(1, message)
+    elif isinstance(message, Entry):
+        message = AppendEntries(data.draw(values(ShardId)), 1, [message])
+    assert_round_trips(Frame(data.draw(INCARNATIONS), None, [message]))
 
 
 @given(FRAMES)
 def test_frame_round_trips(frame: Frame) -> None:
-    comes_back(frame)
+    assert_round_trips(frame)
 
 
-def comes_back(frame: Frame) -> None:
+def assert_round_trips(frame: Frame) -> None:
     data = wire.encode(frame, TAG)
     back = wire.decode(data, TAG)
     assert back == frame
@@ -104,44 +104,44 @@ def test_random_bytes_decode_or_are_refused(data: bytes, headed: bool) -> None:
 
 
 @given(FRAMES, st.data())
-@searched(300)
+@search_settings(300)
 def test_damaged_bytes_decode_or_are_refused(frame: Frame, draw: st.DataObject) -> None:
     data = bytearray(wire.encode(frame, TAG))
     for _ in range(draw.draw(st.integers(1, 3))):
-        place = draw.draw(st.integers(0, max(0, len(data) - 1)))
+        index = draw.draw(st.integers(0, max(0, len(data) - 1)))
         match draw.draw(st.sampled_from(["flip", "cut", "insert", "put"])):
             case "flip" if data:
-                data[place] ^= 1 << draw.draw(st.integers(0, 7))
+                data[index] ^= 1 << draw.draw(st.integers(0, 7))
             case "cut":
-                del data[place:]
+                del data[index:]
             case "insert":
-                data[place:place] = draw.draw(st.binary(max_size=4))
+                data[index:index] = draw.draw(st.binary(max_size=4))
             case _:
-                data[place : place + 1] = bytes([draw.draw(st.integers(0xC0, 0xDF))])
+                data[index : index + 1] = bytes([draw.draw(st.integers(0xC0, 0xDF))])
     decode_or_refuse(bytes(data))
 
 
 @given(FRAMES, st.data())
-@searched(300)
+@search_settings(300)
 def test_frame_with_an_arbitrary_field_decodes_or_is_refused(frame: Frame, draw: st.DataObject) -> None:
     """Well-formed msgpack of the wrong shape exercises the type and length checks."""
     row = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
     inner = row
     while True:
-        place = draw.draw(st.integers(0, len(inner) - 1))
-        deeper = inner[place]
+        index = draw.draw(st.integers(0, len(inner) - 1))
+        deeper = inner[index]
         if not isinstance(deeper, list) or not deeper or draw.draw(st.integers(0, 4)) == 0:
             break
         inner = deeper
     match draw.draw(st.sampled_from(["put", "put", "drop", "insert", "append"])):
         case "drop":
-            del inner[place]
+            del inner[index]
         case "insert":
-            inner.insert(place, draw.draw(JUNK))
+            inner.insert(index, draw.draw(JUNK))
         case "append":
             inner.append(draw.draw(JUNK))
         case _:
-            inner[place] = draw.draw(JUNK)
+            inner[index] = draw.draw(JUNK)
     decode_or_refuse(HEADER + packb(row))
 
 
@@ -151,4 +151,4 @@ def decode_or_refuse(data: bytes) -> None:
         frame = wire.decode(data, TAG)
     except wire.WireError:
         return
-    comes_back(frame)
+    assert_round_trips(frame)

@@ -128,7 +128,7 @@ class ShardLog:
 
     @primary.setter
     def primary(self, primary: Incarnation) -> None:
-        self.id = self.id._replace(home=primary)
+        self.id = self.id._replace(primary=primary)
 
     @property
     def term(self) -> int:
