@@ -10,13 +10,13 @@ import pytest
 from tests.mutations.scenes import BLOCKED_LOOPS
 from zhero.sim.world import Simulation
 
-OPEN = pytest.mark.xfail(
+KNOWN_FAILURE = pytest.mark.xfail(
     reason="two owners for a moment: see docs/internals/faults.md, what does not hold yet", strict=False
 )
 
 
-@pytest.mark.parametrize("seed", [15, pytest.param(22, marks=OPEN), 23, 38])
+@pytest.mark.parametrize("seed", [15, pytest.param(22, marks=KNOWN_FAILURE), 23, 38])
 def test_briefly_blocked_loops_violate_no_invariant(seed: int) -> None:
-    seen = Simulation(seed, scenario=BLOCKED_LOOPS).run()
-    assert seen["loop blocked"]
-    assert not seen["loop blocked too long"]
+    coverage = Simulation(seed, scenario=BLOCKED_LOOPS).run()
+    assert coverage["loop blocked"]
+    assert not coverage["loop blocked too long"]

@@ -16,40 +16,40 @@ from ..mutations.trial import reject_outdated_mutation
 SEEDS_MAX = 12
 """The number of seeds within which each engine mutation must be detected."""
 
-ROUGH_SEEDS_MAX = 24
+MEMBERSHIP_SEEDS_MAX = 24
 """The number of seeds within which each membership mutation must be detected."""
 
 
-def notices(what: str, seed: int) -> bool:
+def is_detected(name: str, seed: int) -> bool:
     """Return whether a checker fails for this seed when the named mutation is applied."""
     with pytest.MonkeyPatch.context() as monkeypatch:
-        METHODS[what](monkeypatch)
+        METHODS[name](monkeypatch)
         try:
-            Simulation(seed, scenario=SCENARIOS[scenario_of(what)]).run()
-        except InvariantViolation as broken:
-            reject_outdated_mutation(broken)
+            Simulation(seed, scenario=SCENARIOS[scenario_of(name)]).run()
+        except InvariantViolation as violation:
+            reject_outdated_mutation(violation)
             return True
     return False
 
 
-@pytest.mark.parametrize("what", ENGINE_MUTATIONS)
-def test_engine_mutation_is_detected(what: str) -> None:
-    assert any(notices(what, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {what}"
+@pytest.mark.parametrize("name", ENGINE_MUTATIONS)
+def test_engine_mutation_is_detected(name: str) -> None:
+    assert any(is_detected(name, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {name}"
 
 
-@pytest.mark.parametrize("what", MEMBERSHIP_MUTATIONS)
-def test_membership_mutation_is_detected(what: str) -> None:
-    seeds = range(ROUGH_SEEDS_MAX, 2 * ROUGH_SEEDS_MAX)
-    assert any(notices(what, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {what}"
+@pytest.mark.parametrize("name", MEMBERSHIP_MUTATIONS)
+def test_membership_mutation_is_detected(name: str) -> None:
+    seeds = range(MEMBERSHIP_SEEDS_MAX, 2 * MEMBERSHIP_SEEDS_MAX)
+    assert any(is_detected(name, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {name}"
 
 
 def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
     for table in (ENGINE_MUTATIONS, METHODS):
         monkeypatch.setitem(table, "outdated", wrap(Shard, "due", lambda due, shard: []))
     with pytest.raises(OutdatedMutation, match="TypeError"):
-        notices("outdated", 0)
+        is_detected("outdated", 0)
 
 
 def test_unmodified_membership_code_passes_under_faults() -> None:
-    for seed in range(ROUGH_SEEDS_MAX):
+    for seed in range(MEMBERSHIP_SEEDS_MAX):
         Simulation(seed, scenario=ROUGH).run()

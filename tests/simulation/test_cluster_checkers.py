@@ -38,22 +38,22 @@ from zhero.sim.world import Simulation
 SEEDS_MAX = 20
 """The number of seeds within which each bug must be detected."""
 
-WHOLE_COUNT = 6
+HEALTHY_SEEDS_COUNT = 6
 """The number of seeds that are run without any injected bug."""
 
 CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
 ROUGH = replace(CALM, nodes=4, calm=False, faults={"crash": 6_000})
 
-Break = Callable[[pytest.MonkeyPatch], None]
+Patch = Callable[[pytest.MonkeyPatch], None]
 _EVERY = 5
 
 
-def wrap(where: type, name: str, change: Callable[..., Any]) -> Break:
+def wrap(owner_class: type, name: str, change: Callable[..., Any]) -> Patch:
     """Return a patch that replaces a method with `change(original, self, *arguments)`."""
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        original = getattr(where, name)
-        monkeypatch.setattr(where, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
+        original = getattr(owner_class, name)
+        monkeypatch.setattr(owner_class, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
 
     return patch
 
@@ -63,7 +63,7 @@ def is_chosen(job: JobId) -> bool:
     return job % _EVERY == 0
 
 
-def only(jobs: Sequence[tuple[JobId, bytes]]) -> JobId:
+def single_job_id(jobs: Sequence[tuple[JobId, bytes]]) -> JobId:
     """Return the job id of a single-job call, or the placeholder id 1 for a batch."""
     return jobs[0][0] if len(jobs) == 1 else JobId(1)
 
@@ -72,15 +72,22 @@ def only(jobs: Sequence[tuple[JobId, bytes]]) -> JobId:
 
 
 def accept_and_forget(
-    call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
 ) -> list[Effect]:
-    if isinstance(what, Enqueue) and what.task in ("quick", "report", "lazy") and what.jobs and not what.keyed:
-        return [Reply(ref, Accepted([job for job, _ in what.jobs]))]
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+    if (
+        isinstance(message, Enqueue)
+        and message.task in ("quick", "report", "lazy")
+        and message.jobs
+        and not message.keyed
+    ):
+        return [Reply(ref, Accepted([job for job, _ in message.jobs]))]
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def refuse_and_keep(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    effects = call(engine, ref, what, now_ms, more=more)
+def refuse_and_keep(
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
+) -> list[Effect]:
+    effects = call(engine, ref, message, now_ms, more=more)
     refused = Refused(Refusal.QUEUE_FULL, "no")
     return [
         Reply(ref, refused) if isinstance(effect, Reply) and isinstance(effect.answer, Accepted) else effect
@@ -88,69 +95,77 @@ def refuse_and_keep(call: Any, engine: Engine, ref: int, what: Any, now_ms: int,
     ]
 
 
-def start_early(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    if isinstance(what, Enqueue) and what.delay_ms > 100:
-        what = replace(what, delay_ms=what.delay_ms // 2)
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+def start_early(call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
+    if isinstance(message, Enqueue) and message.delay_ms > 100:
+        message = replace(message, delay_ms=message.delay_ms // 2)
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def change_params(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    if isinstance(what, Enqueue) and len(what.jobs) == 1:
-        what = replace(what, jobs=[(what.jobs[0][0], b"\x81\xa1n\x01")])
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+def change_params(
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
+) -> list[Effect]:
+    if isinstance(message, Enqueue) and len(message.jobs) == 1:
+        message = replace(message, jobs=[(message.jobs[0][0], b"\x81\xa1n\x01")])
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
 def run_another_task(
-    call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
 ) -> list[Effect]:
-    if isinstance(what, Enqueue) and what.task == "urgent":
-        what = replace(what, task="lazy")
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+    if isinstance(message, Enqueue) and message.task == "urgent":
+        message = replace(message, task="lazy")
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def run_what_nobody_wants(
-    call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False
+def run_extra_job(
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
 ) -> list[Effect]:
-    if isinstance(what, Enqueue) and len(what.jobs) == 1 and not what.keyed:
-        job, params = what.jobs[0]
-        what = replace(what, jobs=[(job, params), (JobId(job ^ 1 << 127), params)])
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+    if isinstance(message, Enqueue) and len(message.jobs) == 1 and not message.keyed:
+        job, params = message.jobs[0]
+        message = replace(message, jobs=[(job, params), (JobId(job ^ 1 << 127), params)])
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def know_nothing(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    if isinstance(what, AwaitResult):
+def report_unknown(
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
+) -> list[Effect]:
+    if isinstance(message, AwaitResult):
         return [Reply(ref, Refused(Refusal.UNKNOWN_JOB, ""))]
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def say_cancelled(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    if isinstance(what, CancelJob):
+def report_cancelled(
+    call: Any, engine: Engine, ref: int, message: Any, now_ms: int, *, more: bool = False
+) -> list[Effect]:
+    if isinstance(message, CancelJob):
         return [Reply(ref, ActionResult(True))]
-    return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
+    return call(engine, ref, message, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def answer_nobody(answer: Any, outbox: Outbox, asker: Caller, what: Answer, *, more: bool = False) -> None:
-    if not (isinstance(asker, int) and asker % 7 == 0):
-        answer(outbox, asker, what, more=more)
+def drop_replies(answer: Any, outbox: Outbox, caller: Caller, message: Answer, *, more: bool = False) -> None:
+    if not (isinstance(caller, int) and caller % 7 == 0):
+        answer(outbox, caller, message, more=more)
 
 
-def tell_another_result(answer: Any, outbox: Outbox, asker: Caller, what: Answer, *, more: bool = False) -> None:
-    if isinstance(what, JobResult) and what.children is None and what.outcome.status is Status.SUCCEEDED:
-        what = replace(what, outcome=replace(SUCCEEDED, result=b"\xc3"))
-    answer(outbox, asker, what, more=more)
+def return_wrong_result(answer: Any, outbox: Outbox, caller: Caller, message: Answer, *, more: bool = False) -> None:
+    if isinstance(message, JobResult) and message.children is None and message.outcome.status is Status.SUCCEEDED:
+        message = replace(message, outcome=replace(SUCCEEDED, result=b"\xc3"))
+    answer(outbox, caller, message, more=more)
 
 
 def drop_reports(
     finished: Any, engine: Engine, reports: list[RunReport], now_ms: int, *, more: bool = False
 ) -> list[Effect]:
-    return finished(engine, [it for it in reports if not is_chosen(it.job)], now_ms, more=more)  # type: ignore[no-any-return]
+    return finished(engine, [report for report in reports if not is_chosen(report.job)], now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def take_another_end(
+def swap_retry_report(
     finished: Any, engine: Engine, reports: list[RunReport], now_ms: int, *, more: bool = False
 ) -> list[Effect]:
     other = Outcome(Status.FAILED, failure=Failure("ValueError", "run 0 went wrong"))
-    reports = [replace(it, outcome=other) if it.disposition is Disposition.RETRY else it for it in reports]
+    reports = [
+        replace(report, outcome=other) if report.disposition is Disposition.RETRY else report for report in reports
+    ]
     return finished(engine, reports, now_ms, more=more)  # type: ignore[no-any-return]
 
 
@@ -165,104 +180,110 @@ def run_twice(submit: Any, executor: SimExecutor, runs: list[Run]) -> None:
             executor._call_later(200_000, lambda again=again: executor.on_run(again, None))
 
 
-def skip_parts(carry_out: Any, node: SimNode, effect: Effect) -> None:
+def skip_child_jobs(execute_effect: Any, node: SimNode, effect: Effect) -> None:
     if isinstance(effect, Start) and node.address == "web-2":
-        parts = [run for run in effect.runs if run.header.scope == "all"]
+        child_runs = [run for run in effect.runs if run.header.scope == "all"]
         node.executor.report_again(
-            *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in parts]
+            *[
+                RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0"))
+                for run in child_runs
+            ]
         )
         effect = Start([run for run in effect.runs if run.header.scope != "all"])
-    carry_out(node, effect)
+    execute_effect(node, effect)
 
 
-def skip_rounds(carry_out: Any, node: SimNode, effect: Effect) -> None:
+def skip_occurrences(execute_effect: Any, node: SimNode, effect: Effect) -> None:
     if isinstance(effect, Start):
-        rounds = [run for run in effect.runs if run.number and run.number % 3 == 0]
+        occurrences = [run for run in effect.runs if run.number and run.number % 3 == 0]
         node.executor.report_again(
-            *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in rounds]
+            *[
+                RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0"))
+                for run in occurrences
+            ]
         )
-        effect = Start([run for run in effect.runs if run not in rounds])
-    carry_out(node, effect)
+        effect = Start([run for run in effect.runs if run not in occurrences])
+    execute_effect(node, effect)
 
 
-CALLS: dict[str, tuple[str, Any]] = {
+CALL_BUGS: dict[str, tuple[str, Any]] = {
     "accepted jobs are dropped": ("P1|P7", accept_and_forget),
     "refused jobs run": ("P3", refuse_and_keep),
     "jobs start early": ("P3", start_early),
     "arguments are changed": ("P3", change_params),
     "the wrong task runs": ("P3", run_another_task),
-    "a job runs that was never enqueued": ("P3", run_what_nobody_wants),
-    "a live job is reported as unknown": ("P7", know_nothing),
-    "a live job is reported as cancelled": ("P7", say_cancelled),
+    "a job runs that was never enqueued": ("P3", run_extra_job),
+    "a live job is reported as unknown": ("P7", report_unknown),
+    "a live job is reported as cancelled": ("P7", report_cancelled),
 }
-BROKEN: dict[str, tuple[str, Break]] = {
-    **{what: (promise, wrap(Engine, "call", change)) for what, (promise, change) in CALLS.items()},
-    "a caller gets no reply": ("P7", wrap(Outbox, "answer", answer_nobody)),
-    "a caller gets the wrong result": ("P7", wrap(Outbox, "answer", tell_another_result)),
-    "a retry uses the report of another run": ("P2", wrap(Engine, "finished", take_another_end)),
+BUGS: dict[str, tuple[str, Patch]] = {
+    **{message: (guarantee, wrap(Engine, "call", change)) for message, (guarantee, change) in CALL_BUGS.items()},
+    "a caller gets no reply": ("P7", wrap(Outbox, "answer", drop_replies)),
+    "a caller gets the wrong result": ("P7", wrap(Outbox, "answer", return_wrong_result)),
+    "a retry uses the report of another run": ("P2", wrap(Engine, "finished", swap_retry_report)),
     "reports are dropped": ("P1|P6", wrap(Engine, "finished", drop_reports)),
     "a job runs twice": ("P2", wrap(SimExecutor, "submit", run_twice)),
-    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_carry_out", skip_parts)),
-    "occurrences are skipped": ("P4", wrap(SimNode, "_carry_out", skip_rounds)),
+    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_carry_out", skip_child_jobs)),
+    "occurrences are skipped": ("P4", wrap(SimNode, "_carry_out", skip_occurrences)),
 }
 
 
-@pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
-@pytest.mark.parametrize("what", BROKEN)
+@pytest.mark.parametrize("scenario", [CALM, ROUGH], ids=["calm", "rough"])
+@pytest.mark.parametrize("name", BUGS)
 def test_injected_bug_violates_the_matching_guarantee(
-    what: str, scene: Scenario, monkeypatch: pytest.MonkeyPatch
+    name: str, scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    promise, patch = BROKEN[what]
+    guarantee, patch = BUGS[name]
     patch(monkeypatch)
-    broken = next(filter(None, (what_breaks(seed, scene) for seed in range(SEEDS_MAX))), "")
-    assert re.match(promise, broken), broken or f"{SEEDS_MAX} seeds did not detect the bug"
+    violation = next(filter(None, (find_violation(seed, scenario) for seed in range(SEEDS_MAX))), "")
+    assert re.match(guarantee, violation), violation or f"{SEEDS_MAX} seeds did not detect the bug"
 
 
-def what_breaks(seed: int, scene: Scenario) -> str:
+def find_violation(seed: int, scenario: Scenario) -> str:
     """Run one seed and return its violation with the trace, or an empty string."""
     try:
-        Simulation(seed, scenario=scene).run()
-    except InvariantViolation as broken:
-        return str(broken)
+        Simulation(seed, scenario=scenario).run()
+    except InvariantViolation as violation:
+        return str(violation)
     return ""
 
 
 def test_occurrence_may_repeat_when_its_unreplicated_primary_dies() -> None:
     """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
-    far = replace(
+    slow_network = replace(
         ROUGH,
         nodes=3,
         faults={"crash": 5_000},
         restart_probability=1.0,
         network_quality=NetworkQuality((100_000, 300_000), 0.0),
     )
-    kinds = [
+    sim_tasks = [
         SimTask(TaskSpec("flaky"), (1, 300), (("done", 1), ("raise", 3)), retries=30, backoff_ms=(1, 1)),
         SimTask(TaskSpec("quick")),
         SimTask(TaskSpec("tick", frequency_ms=1000), (0, 400)),
     ]
-    world = Simulation(2, scenario=far, sim_tasks=kinds)
-    assert world.options.limits.backups == 0
-    world.run()
+    simulation = Simulation(2, scenario=slow_network, sim_tasks=sim_tasks)
+    assert simulation.options.limits.backups == 0
+    simulation.run()
 
 
-@pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
-def test_correct_cluster_passes_the_checkers(scene: Scenario) -> None:
-    for seed in range(WHOLE_COUNT):
-        Simulation(seed, scenario=scene).run()
+@pytest.mark.parametrize("scenario", [CALM, ROUGH], ids=["calm", "rough"])
+def test_correct_cluster_passes_the_checkers(scenario: Scenario) -> None:
+    for seed in range(HEALTHY_SEEDS_COUNT):
+        Simulation(seed, scenario=scenario).run()
 
 
 def test_loss_is_exempt_if_primary_dies_right_after_joining() -> None:
-    world = Simulation(0, generates_load=False, scenario=Scenario(nodes=2, hosts=2))
-    for place in world.addresses:
-        place.seeds = []
-    world.start()
-    world.run_until(20_000_000)  # each works alone
-    one, other = world.live_nodes
-    assert world.cluster_checker is not None
-    troubles = world.cluster_checker.fault_history
-    one.seeds([world.addresses[1].endpoint])
-    world.run_until(40_000_000, lambda: troubles.met_at_us(one, other) <= world.now_us)
-    assert [len(node.engine.members(node.clock.now_ms())) for node in world.live_nodes] == [2, 2]
-    one.exit(killed=True)
-    assert troubles.may_be_lost(backups=1, since_us=0)
+    simulation = Simulation(0, generates_load=False, scenario=Scenario(nodes=2, hosts=2))
+    for address in simulation.addresses:
+        address.seeds = []
+    simulation.start()
+    simulation.run_until(20_000_000)  # each works alone
+    first, other = simulation.live_nodes
+    assert simulation.cluster_checker is not None
+    fault_history = simulation.cluster_checker.fault_history
+    first.seeds([simulation.addresses[1].endpoint])
+    simulation.run_until(40_000_000, lambda: fault_history.met_at_us(first, other) <= simulation.now_us)
+    assert [len(node.engine.members(node.clock.now_ms())) for node in simulation.live_nodes] == [2, 2]
+    first.exit(killed=True)
+    assert fault_history.may_be_lost(backups=1, since_us=0)

@@ -14,21 +14,21 @@ SEEDS = range(40)
 
 
 @cache
-def lived(seed: int) -> SeedResult:
+def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, features=("cron",))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_cron_seed_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).violation == ""
+    assert seed_result(seed).violation == ""
 
 
 def test_seeds_cover_both_run_and_skipped_cron_times() -> None:
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
     for seed in SEEDS:
-        seen.update(lived(seed).coverage)
-    assert seen["cron occurrence"] > 500
-    assert seen["cron time skipped"] > 0
+        coverage.update(seed_result(seed).coverage)
+    assert coverage["cron occurrence"] > 500
+    assert coverage["cron time skipped"] > 0
 
 
 def test_command_line_accepts_the_cron_flag(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,7 +16,7 @@ from zhero.sim.surroundings.disk import SimDisk
 from zhero.sim.world import Simulation
 
 SEEDS = range(12)
-FIXED = FAILED_SEEDS["all"][:9]
+REGRESSION_SEEDS = FAILED_SEEDS["all"][:9]
 """Some of the seeds that failed in the past. `make sim` runs all of them."""
 MAJORITY = (100_013, 100_014, 100_019, 100_033)
 """Seeds that use majority mode."""
@@ -24,41 +24,41 @@ BLACKOUTS = DiskScenario(outages={"blackout": 6_000})
 
 
 @cache
-def lived(seed: int) -> SeedResult:
+def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, "all")
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *FIXED, *MAJORITY])
+@pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS, *MAJORITY])
 def test_seed_with_disks_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).violation == ""
+    assert seed_result(seed).violation == ""
 
 
 def test_seeds_cover_the_disk_situations() -> None:
     summary = SeedSummary()
-    for seed in (*SEEDS, *FIXED):
-        summary.add(lived(seed))
+    for seed in (*SEEDS, *REGRESSION_SEEDS):
+        summary.add(seed_result(seed))
     rare = {"node never restarted", "node stayed down", "only node left and restarted"}
-    assert [what for what in DISK_SITUATIONS if not summary.coverage[what] and what not in rare] == []
+    assert [name for name in DISK_SITUATIONS if not summary.coverage[name] and name not in rare] == []
 
 
 def test_majority_mode_can_be_combined_with_disks() -> None:
     worlds = [Simulation(seed, disks="all") for seed in MAJORITY]
-    assert all(world.options.limits.majority and world.disks is not None for world in worlds)
+    assert all(simulation.options.limits.majority and simulation.disks is not None for simulation in worlds)
 
 
-def broken(seeds: range) -> str:
+def first_violation(seeds: range) -> str:
     """Run seeds with blackouts and return the first violation, or an empty string."""
     for seed in seeds:
-        world = Simulation(seed, scenario=Scenario(nodes=3, hosts=3, profile="fast"), disks=BLACKOUTS)
+        simulation = Simulation(seed, scenario=Scenario(nodes=3, hosts=3, profile="fast"), disks=BLACKOUTS)
         try:
-            world.run()
+            simulation.run()
         except InvariantViolation as error:
             return error.message
     return ""
 
 
 def test_blackouts_alone_violate_no_invariant() -> None:
-    assert broken(range(2)) == ""
+    assert first_violation(range(2)) == ""
 
 
 def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,24 +70,24 @@ def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch)
         flush(self, *given)  # type: ignore[arg-type]
 
     monkeypatch.setattr(JournalWriter, "flush", forget)
-    assert broken(range(2)) != ""
+    assert first_violation(range(2)) != ""
 
 
 def test_failing_disk_loses_no_data_while_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Simulation(0, generates_load=False, disks=DiskScenario(outages={"failing sync": 1}))
-    place, lose = world.addresses[0], SimDisk.lose_unsynced
-    assert place.disk is not None
+    simulation = Simulation(0, generates_load=False, disks=DiskScenario(outages={"failing sync": 1}))
+    address, lose = simulation.addresses[0], SimDisk.lose_unsynced
+    assert address.disk is not None
     was_used: list[bool] = []
 
-    def note(disk: SimDisk, count: int) -> int | None:
-        was_used.append(place.live_node is not None)
+    def record_loss(disk: SimDisk, count: int) -> int | None:
+        was_used.append(address.live_node is not None)
         return lose(disk, count)
 
-    monkeypatch.setattr(SimDisk, "lose_unsynced", note)
-    world.start()
-    world.outages.start()
-    world.run_until(1_000_000, lambda: place.disk is not None and place.disk.fails)
-    world.node.exit(killed=True)  # before it notices the disk failure
-    world.start_at(place)
-    world.run_until(30_000_000, lambda: bool(was_used))
+    monkeypatch.setattr(SimDisk, "lose_unsynced", record_loss)
+    simulation.start()
+    simulation.outages.start()
+    simulation.run_until(1_000_000, lambda: address.disk is not None and address.disk.fails)
+    simulation.node.exit(killed=True)  # before it notices the disk failure
+    simulation.start_at(address)
+    simulation.run_until(30_000_000, lambda: bool(was_used))
     assert was_used == [False]

@@ -11,9 +11,9 @@ from zhero.sim.world import DiskMode
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
 def test_workflow_seed_violates_no_invariant(seed: int) -> None:
-    lived = run_seed(seed, features=("flows",))
-    assert not lived.violation, lived.format_failure()
-    assert lived.jobs_count > 100
+    result = run_seed(seed, features=("flows",))
+    assert not result.violation, result.format_failure()
+    assert result.jobs_count > 100
 
 
 def test_command_line_accepts_the_flows_flag() -> None:
@@ -22,5 +22,5 @@ def test_command_line_accepts_the_flows_flag() -> None:
 
 @pytest.mark.parametrize(("seed", "disks"), [(91280008, "some"), (91290051, "all"), (91290095, "all")])
 def test_workflows_work_with_limits_cron_and_journals(seed: int, disks: DiskMode) -> None:
-    lived = run_seed(seed, disks, features=("limits", "flows", "cron"))
-    assert not lived.violation, lived.format_failure()
+    result = run_seed(seed, disks, features=("limits", "flows", "cron"))
+    assert not result.violation, result.format_failure()

@@ -12,13 +12,13 @@ SEEDS = (2, 18, 29, 510, 92530013)
 
 
 def test_limits_hold_under_faults() -> None:
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
     for seed in SEEDS:
-        lived = run_seed(seed, features=("limits",))
-        assert not lived.violation, lived.format_failure()
-        seen.update(lived.coverage)
-    assert seen["limit: all permits taken"]
-    assert seen["limit: rate-limited start"]
+        result = run_seed(seed, features=("limits",))
+        assert not result.violation, result.format_failure()
+        coverage.update(result.coverage)
+    assert coverage["limit: all permits taken"]
+    assert coverage["limit: rate-limited start"]
 
 
 def test_command_line_accepts_the_limits_flag() -> None:

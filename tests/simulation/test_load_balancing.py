@@ -29,29 +29,29 @@ from zhero.core.schema.requests import AwaitResult, JobResult
 from zhero.core.schema.values import JobId, Status, TaskSpec
 
 URGENT = TaskSpec("urgent")
-ASKING = {WindowUpdate, NoWork, WorkAvailable, RecallJobs, CheckAssignments, ReturnJobs}
+FLOW_CONTROL = {WindowUpdate, NoWork, WorkAvailable, RecallJobs, CheckAssignments, ReturnJobs}
 """The messages that nodes send to find work or to give it back."""
 
 DRAWS = int(os.environ.get("ZHERO_DRAWS", "50"))
 """The number of random timings for the broadcast test. Set it to 200 for a long run."""
 
 
-def said(cluster: Cluster) -> Counter[type]:
+def take_message_counts(cluster: Cluster) -> Counter[type]:
     """Count the messages sent since the last call, by type. Heartbeats are not included."""
     frames, cluster.frames = cluster.frames, []
-    return Counter(type(it) for frame in frames for it in (*frame.messages, *frame.reliable))
+    return Counter(type(item) for frame in frames for item in (*frame.messages, *frame.reliable))
 
 
 def without_workers(peer: Peer) -> None:
     peer.do(partial(peer.engine.set_capacity, 0))
     peer.cluster.run(2_000)
-    said(peer.cluster)
+    take_message_counts(peer.cluster)
 
 
-def grants(frames: list[Frame]) -> Counter[JobId]:
+def count_assignments(frames: list[Frame]) -> Counter[JobId]:
     """Count how often each job was assigned to another member."""
     return Counter(
-        run.job for frame in frames for it in frame.reliable if isinstance(it, AssignJobs) for run in it.runs
+        run.job for frame in frames for item in frame.reliable if isinstance(item, AssignJobs) for run in item.runs
     )
 
 
@@ -62,9 +62,9 @@ def test_idle_cluster_sends_only_heartbeats() -> None:
     cluster = formed("a", "b", "c", "d", "e")
     cluster.peers["a"].put("t", 50)
     cluster.run(5_000)
-    said(cluster)
+    take_message_counts(cluster)
     cluster.run(60_000)
-    assert said(cluster) == {}
+    assert take_message_counts(cluster) == {}
 
 
 def test_local_job_needs_one_replication_round_trip_to_start() -> None:
@@ -74,12 +74,12 @@ def test_local_job_needs_one_replication_round_trip_to_start() -> None:
     (job,) = a.put("t")
     while not cluster.begun:
         cluster.run(1)
-    assert [it.run.job for it in cluster.begun] == [job]
-    before = said(cluster)
+    assert [item.run.job for item in cluster.begun] == [job]
+    before = take_message_counts(cluster)
     assert before[ReplicaAck] == 1
     assert before.keys() == {AppendEntries, ReplicaAck}
     cluster.run(5_000)
-    after = said(cluster)
+    after = take_message_counts(cluster)
     assert after.keys() == {AppendEntries, ReplicaAck}
     assert (before + after)[AppendEntries] <= 3
 
@@ -91,46 +91,46 @@ def test_remote_job_needs_one_assignment_and_one_report() -> None:
     for _ in range(20):
         jobs += cluster.peers["a"].put("t")
         cluster.run(100)
-    counts = said(cluster)
+    counts = take_message_counts(cluster)
     assert len(cluster.runs_of(jobs)) == 20
     assert (counts[AssignJobs], counts[RunsFinished], counts[ReportsAcked]) == (20, 20, 20)
-    assert ASKING.isdisjoint(counts)
+    assert FLOW_CONTROL.isdisjoint(counts)
     assert counts[AppendEntries] <= 60
 
 
 def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
     cluster = formed("a", "b", "c", works_ms=10)
-    asked: list[int] = []
+    flow_control_counts: list[int] = []
     for count in (200, 1_000):
         jobs = cluster.peers["a"].put("t", count)
         cluster.until(lambda jobs=jobs: len(cluster.runs_of(jobs)) == len(jobs), 60_000)
         cluster.run(2_000)
-        counts = said(cluster)
-        asked.append(sum(counts[kind] for kind in ASKING))
+        counts = take_message_counts(cluster)
+        flow_control_counts.append(sum(counts[kind] for kind in FLOW_CONTROL))
         assert counts[AssignJobs] <= count
-    assert asked[1] <= asked[0] + 20
+    assert flow_control_counts[1] <= flow_control_counts[0] + 20
 
 
 def test_delayed_job_needs_one_request_to_the_owner() -> None:
     cluster = formed("a", "b", "c")
-    asker = next(peer for peer in cluster.peers.values() if not peer.owns)
-    said(cluster)
-    (job,) = asker.put("t", delay_ms=1_000)
+    caller = next(peer for peer in cluster.peers.values() if not peer.owns)
+    take_message_counts(cluster)
+    (job,) = caller.put("t", delay_ms=1_000)
     cluster.run(500)
-    counts = said(cluster)
-    assert asker.answer is not None
+    counts = take_message_counts(cluster)
+    assert caller.answer is not None
     assert sum(count for kind, count in counts.items() if kind not in (AppendEntries, ReplicaAck)) == 2
     cluster.run(5_000)
     assert len(cluster.runs_of([job])) == 1
-    assert ASKING.isdisjoint(said(cluster))
+    assert FLOW_CONTROL.isdisjoint(take_message_counts(cluster))
 
 
 def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
     cluster = formed("a", "b", "c", "d", "e")
-    said(cluster)
+    take_message_counts(cluster)
     cluster.peers["a"].put("all")
     cluster.run(5_000)
-    counts = said(cluster)
+    counts = take_message_counts(cluster)
     assert (counts[AssignJobs], counts[RunsFinished]) == (4, 4)
     assert len(cluster.begun) == 5
 
@@ -138,14 +138,14 @@ def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
 def test_creating_an_occurrence_needs_no_extra_message() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
-    said(cluster)
+    take_message_counts(cluster)
     begun = len(cluster.begun)
     cluster.run(20_000)
-    rounds = len(cluster.begun) - begun
-    counts = said(cluster)
-    assert rounds >= 15
+    occurrences_count = len(cluster.begun) - begun
+    counts = take_message_counts(cluster)
+    assert occurrences_count >= 15
     assert counts.keys() <= {AppendEntries, ReplicaAck, AssignJobs, RunsStarted, RunsFinished, ReportsAcked}
-    assert counts[AssignJobs] <= rounds
+    assert counts[AssignJobs] <= occurrences_count
 
 
 # --- distribution of jobs ---------------------------------------------------------------------------------------------
@@ -155,12 +155,12 @@ def test_creating_an_occurrence_needs_no_extra_message() -> None:
 @pytest.mark.parametrize("at_once", [True, False])
 def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
     cluster = formed("a", "b", "c", works_ms=10)
-    chance = Random(seed)
-    producer = cluster.peers[chance.choice("abc")]
+    rng = Random(seed)
+    producer = cluster.peers[rng.choice("abc")]
     jobs = producer.put("t", 300) if at_once else []
     while len(jobs) < 300:
         jobs += producer.put("t")
-        cluster.run(chance.randrange(1, 6))
+        cluster.run(rng.randrange(1, 6))
     cluster.run(10_000)
     shares = cluster.shares(jobs)
     assert sum(shares.values()) == 300
@@ -171,7 +171,7 @@ def test_single_periodic_task_rotates_between_members() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     while len(cluster.begun) < 30:
         cluster.run(1_000)
-    assert len({it.peer for it in cluster.begun}) >= 2
+    assert len({item.peer for item in cluster.begun}) >= 2
 
 
 def test_flood_does_not_delay_other_jobs_beyond_200_ms() -> None:
@@ -199,21 +199,21 @@ def test_new_members_share_a_backlog_evenly() -> None:
         peer = cluster.start(name, "a")
         peer.works_ms = 100
         peer.define(T)
-    cluster.until(lambda: all(len(it.view) == 10 for it in cluster.peers.values()), 20_000)
+    cluster.until(lambda: all(len(item.view) == 10 for item in cluster.peers.values()), 20_000)
     begun = len(cluster.begun)
     cluster.until(lambda: len(cluster.begun) == len(jobs), 60_000)
     assert cluster.repeats(jobs) == set()
-    after = Counter(it.peer for it in cluster.begun[begun:])
+    after = Counter(item.peer for item in cluster.begun[begun:])
     fair = sum(after.values()) / 10
     assert all(0.75 * fair <= after[name] <= 1.25 * fair for name in cluster.peers), after
     returned = Counter(
-        loan.job
+        assignment.job
         for frame in cluster.frames
-        for it in frame.reliable
-        if isinstance(it, ReturnJobs)
-        for loan in it.assignments
+        for item in frame.reliable
+        if isinstance(item, ReturnJobs)
+        for assignment in item.assignments
     )
-    moves = grants(cluster.frames) + returned
+    moves = count_assignments(cluster.frames) + returned
     assert max(moves.values()) <= 2
 
 
@@ -222,22 +222,22 @@ def test_new_members_share_a_backlog_evenly() -> None:
 
 @pytest.mark.parametrize("seed", range(DRAWS))
 def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None:
-    chance = Random(seed)
+    rng = Random(seed)
     cluster = formed("a", "b", "c", "d", "e", works_ms=100)
-    victim, blocked, asker = chance.sample("abcde", 3)
+    victim, blocked, caller = rng.sample("abcde", 3)
     peers = cluster.peers
     ref = None
-    moments = sorted((chance.randrange(1, 150), what) for what in ("kill", "block", "join"))
-    (job,) = peers[asker].put("all")
+    moments = sorted((rng.randrange(1, 150), action) for action in ("kill", "block", "join"))
+    (job,) = peers[caller].put("all")
     began_ms = cluster.now_ms
     ran_before_death: set[str] = set()
-    for at_ms, what in moments:
+    for at_ms, action in moments:
         cluster.run(began_ms + at_ms - cluster.now_ms)
-        if what == "kill":
-            ended = {it.peer for it in cluster.begun if it.run.job not in peers[it.peer].executing}
+        if action == "kill":
+            ended = {item.peer for item in cluster.begun if item.run.job not in peers[item.peer].executing}
             ran_before_death = ended & {victim}
             cluster.kill(victim)
-        elif what == "block":
+        elif action == "block":
             peers[blocked].age_from_ms = cluster.now_ms
         else:
             peer = cluster.start("f", "a" if victim != "a" else "b")
@@ -245,12 +245,12 @@ def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None
             peer.define(ALL)
     cluster.run(1_500)
     peers[blocked].age_from_ms = None
-    ref = peers[asker].ask(AwaitResult(job))
-    cluster.until(lambda: ref in peers[asker].replies, 20_000)
-    told = peers[asker].replies[ref]
-    assert isinstance(told, JobResult)
-    statuses = {part.member.name: part.outcome.status for part in told.children}
+    ref = peers[caller].ask(AwaitResult(job))
+    cluster.until(lambda: ref in peers[caller].replies, 20_000)
+    reply = peers[caller].replies[ref]
+    assert isinstance(reply, JobResult)
+    statuses = {part.member.name: part.outcome.status for part in reply.children}
     assert statuses.keys() == set("abcde")
     assert all(statuses[name] is Status.SUCCEEDED for name in "abcde" if name != victim)
     assert statuses[victim] is Status.LOST or victim in ran_before_death
-    assert Counter(it.peer for it in cluster.begun) <= Counter("abcde")
+    assert Counter(item.peer for item in cluster.begun) <= Counter("abcde")

@@ -12,40 +12,42 @@ from zhero.sim.surroundings.disk import SimDisk
 from zhero.sim.world import Simulation
 
 
-def begun_from(*disks: SimDisk) -> Simulation:
+def start_from_journals(*disks: SimDisk) -> Simulation:
     """Start a simulation whose nodes recover from these journals. No node has the tasks of the recovered jobs."""
-    world = Simulation(
+    simulation = Simulation(
         0, generates_load=False, scenario=Scenario(nodes=len(disks), hosts=len(disks)), disks=DiskScenario()
     )
-    for place, disk in zip(world.addresses, disks, strict=False):
-        place.disk = disk
-    world.start()
-    return world
+    for address, disk in zip(simulation.addresses, disks, strict=False):
+        address.disk = disk
+    simulation.start()
+    return simulation
 
 
-def longer_of_one_another() -> Simulation:
+def start_with_newer_replicas() -> Simulation:
     """Start two nodes, each of whose replicas is ahead of the other node's own shard."""
-    return begun_from(
+    return start_from_journals(
         journal_of(A, slice_of(A, 1, 1), slice_of(B, 11, 3)), journal_of(B, slice_of(B, 11, 1), slice_of(A, 1, 3))
     )
 
 
 def test_primaries_waiting_for_each_other_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Takeover, "_return_replica", lambda self, shard_id, home, now_ms: self.start(shard_id, now_ms))
-    world = longer_of_one_another()
+    monkeypatch.setattr(
+        Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
+    )
+    simulation = start_with_newer_replicas()
     with pytest.raises(InvariantViolation, match="P6: primaries wait for each other: web-1 web-2"):
-        world.run_until(30_000_000)
+        simulation.run_until(30_000_000)
 
 
 def test_primaries_recover_from_each_others_newer_replicas() -> None:
-    world = longer_of_one_another()
-    world.run_until(30_000_000)
-    assert [node.engine.shards.jobs_count for node in world.live_nodes] == [3, 3]
+    simulation = start_with_newer_replicas()
+    simulation.run_until(30_000_000)
+    assert [node.engine.shards.jobs_count for node in simulation.live_nodes] == [3, 3]
 
 
 def test_job_with_two_primaries_is_detected() -> None:
-    world = begun_from(
+    simulation = start_from_journals(
         journal_of(A, slice_of(A, 1, 3), slice_of(B, 11, 1)), journal_of(B, slice_of(B, 3, 3), slice_of(A, 21, 1))
     )
     with pytest.raises(InvariantViolation, match="P2: a job has two primaries: web-1 web-2"):
-        world.run_until(30_000_000)
+        simulation.run_until(30_000_000)

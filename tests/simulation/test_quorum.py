@@ -11,36 +11,38 @@ from zhero.sim.seeds import run_seed
 from zhero.sim.workload import SimOptions
 from zhero.sim.world import Simulation
 
-SPLIT = (100004, 100498, 100593)
+PARTITION_SEEDS = (100004, 100498, 100593)
 """Seeds with a fixed quorum and network partitions."""
-BOTH = 100004
+BUSY_MAJORITY_SEED = 100004
 """A seed in which the majority side has jobs to run during a partition."""
 
 
-@pytest.mark.parametrize("seed", SPLIT)
+@pytest.mark.parametrize("seed", PARTITION_SEEDS)
 def test_only_the_majority_side_starts_jobs(seed: int) -> None:
-    lived = run_seed(seed)
-    assert lived.violation == ""
-    assert lived.coverage["refused: no_majority"]
-    assert lived.coverage["run on the larger side"] or seed != BOTH
+    result = run_seed(seed)
+    assert result.violation == ""
+    assert result.coverage["refused: no_majority"]
+    assert result.coverage["run on the larger side"] or seed != BUSY_MAJORITY_SEED
 
 
 def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Majority, "has_lease", property(lambda self: True, lambda self, holds: None), raising=False)
-    assert any("the quorum is" in run_seed(seed).trace for seed in SPLIT)
+    assert any("the quorum is" in run_seed(seed).trace for seed in PARTITION_SEEDS)
 
 
 def test_low_seeds_never_use_majority_mode() -> None:
-    options, scene = Simulation(MAJORITY_FIRST_SEED - 1).options, Scenario(nodes=5)
+    options, scenario = Simulation(MAJORITY_FIRST_SEED - 1).options, Scenario(nodes=5)
     for seed in range(200):
-        assert draw_majority_mode(seed, options, scene) == (options, scene)
+        assert draw_majority_mode(seed, options, scenario) == (options, scenario)
 
 
 def test_majority_mode_scenarios_always_restart_nodes() -> None:
-    options, scene = Simulation(1).options, Scenario(nodes=5)
+    options, scenario = Simulation(1).options, Scenario(nodes=5)
     drawn: list[tuple[SimOptions, Scenario]] = [
-        draw_majority_mode(seed, options, scene) for seed in range(MAJORITY_FIRST_SEED, MAJORITY_FIRST_SEED + 100)
+        draw_majority_mode(seed, options, scenario) for seed in range(MAJORITY_FIRST_SEED, MAJORITY_FIRST_SEED + 100)
     ]
-    modes = {(it.limits.majority, it.limits.quorum) for it, _ in drawn}
+    modes = {(drawn_options.limits.majority, drawn_options.limits.quorum) for drawn_options, _ in drawn}
     assert modes == {(False, 0), (True, 0), (True, 3)}
-    assert all(scene.restart_probability == 1.0 for it, scene in drawn if it.limits.majority)
+    assert all(
+        scenario.restart_probability == 1.0 for drawn_options, scenario in drawn if drawn_options.limits.majority
+    )

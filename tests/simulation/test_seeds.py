@@ -19,46 +19,46 @@ from zhero.sim.seeds import SeedResult, SeedSummary, run_seed, run_seeds
 from zhero.sim.world import CLUSTER_LOAD_US, Simulation
 
 SEEDS = range(60)
-FIXED = FAILED_SEEDS["none"][:41]
+REGRESSION_SEEDS = FAILED_SEEDS["none"][:41]
 """Some of the seeds that failed in the past. `make sim` runs all of them."""
 
 
 @cache
-def lived(seed: int) -> SeedResult:
+def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, "none")  # test_disks.py covers simulations with disks
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *FIXED])
+@pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS])
 def test_seed_violates_no_invariant(seed: int) -> None:
-    assert lived(seed).violation == ""
+    assert seed_result(seed).violation == ""
 
 
 @pytest.mark.xfail(reason="a paused node accepts an outdated handoff: see docs/internals/faults.md", strict=True)
 def test_handoff_to_a_paused_node_repeats_no_at_most_once_job() -> None:
-    assert lived(1381).violation == ""
+    assert seed_result(1381).violation == ""
 
 
 def test_seeds_cover_all_common_situations() -> None:
     summary = SeedSummary()
-    for seed in (*SEEDS, *FIXED):
-        summary.add(lived(seed))
+    for seed in (*SEEDS, *REGRESSION_SEEDS):
+        summary.add(seed_result(seed))
     assert summary.missing_coverage == []
 
 
 def test_simulations_run_long_enough_and_create_enough_jobs() -> None:
     least_s = CLUSTER_LOAD_US[0] / 1_000_000  # large clusters have the shortest load phase
-    assert all(lived(seed).virtual_s >= least_s for seed in SEEDS)
-    busy = [lived(seed).jobs_count for seed in SEEDS if not lived(seed).coverage["idle"]]
+    assert all(seed_result(seed).virtual_s >= least_s for seed in SEEDS)
+    busy = [seed_result(seed).jobs_count for seed in SEEDS if not seed_result(seed).coverage["idle"]]
     assert min(busy) >= 75  # the minimum occurs when members leave early and one client sends few calls
     assert sum(busy) >= 200 * len(busy)
 
 
 def test_fifty_simultaneous_nodes_agree_within_five_seconds() -> None:
-    world = Simulation(0, generates_load=False, scenario=Scenario(nodes=50, hosts=10))
-    world.start()
-    world.run_until(5_000_000)
-    assert len(world.live_nodes) == 50
-    assert find_disagreement(world.live_nodes) == ""
+    simulation = Simulation(0, generates_load=False, scenario=Scenario(nodes=50, hosts=10))
+    simulation.start()
+    simulation.run_until(5_000_000)
+    assert len(simulation.live_nodes) == 50
+    assert find_disagreement(simulation.live_nodes) == ""
 
 
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
@@ -78,15 +78,15 @@ def test_trace_does_not_depend_on_the_hash_seed() -> None:
 
 def test_process_pool_gives_the_same_results_as_one_process() -> None:
     several = {other.seed: other for other in run_seeds(range(2), processes=2, disks="none")}
-    assert all(several[seed].coverage == lived(seed).coverage for seed in range(2))
+    assert all(several[seed].coverage == seed_result(seed).coverage for seed in range(2))
 
 
 def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none"]) == 1
-    told = capsys.readouterr().out
-    assert "python -m zhero.sim --seed 5 --trace" in told
-    assert "never received" in told
+    output = capsys.readouterr().out
+    assert "python -m zhero.sim --seed 5 --trace" in output
+    assert "never received" in output
     assert main(["--seed", "5", "--disks", "none"]) == 1
     assert "never received" in capsys.readouterr().out
 
