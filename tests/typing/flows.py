@@ -43,9 +43,9 @@ async def build() -> None:
     assert_type(counts, list[int])
     total = flow.add(add_up, counts, retries=3)
     assert_type(total, int)
-    told = flow.add(notify, total)
-    assert_type(told, zhero.FlowStep)
-    told.then(flow.add(notify, 1))
+    notified = flow.add(notify, total)
+    assert_type(notified, zhero.FlowStep)
+    notified.then(flow.add(notify, 1))
     flow.add(notify, total, run_on="ended")
     assert_type(flow.add(Archive(), total), str)
     flow.add(add_up, pages)  # type: ignore[call-overload]

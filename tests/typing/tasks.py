@@ -111,7 +111,7 @@ async def say_hello(api: Node, params: dict[str, Any]) -> None:
 
 
 @task
-async def whole(params: dict[str, Any]) -> int:
+async def takes_dict(params: dict[str, Any]) -> int:
     return len(params)
 
 
@@ -139,7 +139,7 @@ class Resize(Task):
         return path.encode() * width
 
 
-class Origin(Task):
+class ApiAndParams(Task):
     name = "origin"
 
     async def run(self, api: Node, params: dict[str, Any]) -> int:
@@ -198,8 +198,8 @@ async def with_the_node(node: Node) -> None:
     assert_type(await with_node.run(to="ann"), int)
     assert_type(await with_node(node, "ann"), int)
     assert_type(await with_any_node.enqueue(3), Job[int])
-    assert_type(await whole.enqueue(a=1, b=2), Job[int])
-    assert_type(await whole.enqueue({"a": 1}), Job[int])
+    assert_type(await takes_dict.enqueue(a=1, b=2), Job[int])
+    assert_type(await takes_dict.enqueue({"a": 1}), Job[int])
     await say_hello.enqueue()
     await say_hello.enqueue(to="ann")
     await say_hello.enqueue({"to": "ann"})
@@ -223,13 +223,13 @@ async def classes() -> None:
     assert_type(await Clean().run(5), int)
     assert_type(await Resize().enqueue("a.png", width=3), Job[bytes])
     assert_type(Resize().run("a.png", 3), bytes)
-    assert_type(await Origin().enqueue(to="ann"), Job[int])
+    assert_type(await ApiAndParams().enqueue(to="ann"), Job[int])
 
 
-async def others(hub: Hub, some: Task, made: FunctionTask[..., ..., Any, int]) -> None:
+async def others(hub: Hub, some: Task, function_task: FunctionTask[..., ..., Any, int]) -> None:
     tasks: list[Task] = [send_email, resize, clean, say_hello, Clean(), some]
     assert_type(await some.enqueue(a=1), Job[Any])
-    assert_type(await made.enqueue(a=1), Job[int])
+    assert_type(await function_task.enqueue(a=1), Job[int])
     assert_type(await send_email.on(hub).enqueue(to="ann"), Job[str])
     coroutine: Coroutine[Any, Any, Job[str]] = send_email.enqueue(tasks[0].name)
     await coroutine
