@@ -18,7 +18,7 @@ from random import Random
 from typing import Any
 
 from tests.fuzz.frames import TAG, golden
-from tests.unit.cluster import TICK, formed
+from tests.unit.cluster import TICK, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.limits import Limits
 from zhero.core.schema.messages import AppendEntries, Frame, Message, SnapshotChunk
@@ -133,10 +133,10 @@ class ByzantineCluster:
     def __init__(self, seed: int, *, disks: bool = False) -> None:
         self._rng = Random(seed)
         limits = Limits(backups=self._rng.choice((1, 2)), majority=self._rng.random() < 0.2)
-        self.cluster = formed("a", "b", "m", specs=(TICK,), limits=limits, disks=disks)
+        self.cluster = form_cluster("a", "b", "m", specs=(TICK,), limits=limits, disks=disks)
         self.correct = [self.cluster.peers[name] for name in "ab"]
         self.faulty = self.cluster.peers["m"]
-        self.cluster.mad.add("m")
+        self.cluster.faulty.add("m")
         self.mutator = MessageMutator(self._rng)
         self.sent_count = 0
         self._observed_count = self._checked_count = 0
@@ -166,7 +166,7 @@ class ByzantineCluster:
             message = self._make_applicable(self.mutator.next())
             self.sent_count += 1
             (outbox.send if self._rng.random() < 0.3 else outbox.send_reliable)(
-                self._rng.choice(self.correct).life, message
+                self._rng.choice(self.correct).incarnation, message
             )
         return self.faulty.engine.tick(now_ms)
 
@@ -189,15 +189,15 @@ class ByzantineCluster:
         self.cluster.kill("m")
         self.cluster.run(HEAL_MS)
         for peer in self.correct:
-            assert sorted(peer.view) == ["a", "b"]
+            assert sorted(peer.member_names) == ["a", "b"]
             for delay_ms in (0, 100):
                 jobs = [(self.cluster.new_id(), NO_PARAMS)]
-                peer.hear(Enqueue("t", jobs, delay_ms=delay_ms), ANSWER_TIMEOUT_MS)
+                peer.ask_and_wait(Enqueue("t", jobs, delay_ms=delay_ms), ANSWER_TIMEOUT_MS)
         self._check_encodable()
 
     def _check_encodable(self) -> None:
         """Check that all new frames of the correct members can be encoded, despite the input that they received."""
-        names = {peer.life.node for peer in self.correct}
+        names = {peer.incarnation.node for peer in self.correct}
         for frame in self.cluster.frames[self._checked_count :]:
             if frame.sender.node in names:
                 wire.encode(frame, TAG)

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import ALL, TICK, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.schema.messages import (
     AppendEntries,
     AssignJobs,
@@ -59,7 +59,7 @@ def count_assignments(frames: list[Frame]) -> Counter[JobId]:
 
 
 def test_idle_cluster_sends_only_heartbeats() -> None:
-    cluster = formed("a", "b", "c", "d", "e")
+    cluster = form_cluster("a", "b", "c", "d", "e")
     cluster.peers["a"].put("t", 50)
     cluster.run(5_000)
     take_message_counts(cluster)
@@ -68,13 +68,13 @@ def test_idle_cluster_sends_only_heartbeats() -> None:
 
 
 def test_local_job_needs_one_replication_round_trip_to_start() -> None:
-    cluster = formed("a", "b", works_ms=20)
+    cluster = form_cluster("a", "b", run_duration_ms=20)
     a = cluster.peers["a"]
     without_workers(cluster.peers["b"])
     (job,) = a.put("t")
-    while not cluster.begun:
+    while not cluster.started_runs:
         cluster.run(1)
-    assert [item.run.job for item in cluster.begun] == [job]
+    assert [item.run.job for item in cluster.started_runs] == [job]
     before = take_message_counts(cluster)
     assert before[ReplicaAck] == 1
     assert before.keys() == {AppendEntries, ReplicaAck}
@@ -85,7 +85,7 @@ def test_local_job_needs_one_replication_round_trip_to_start() -> None:
 
 
 def test_remote_job_needs_one_assignment_and_one_report() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     without_workers(cluster.peers["a"])
     jobs: list[JobId] = []
     for _ in range(20):
@@ -99,7 +99,7 @@ def test_remote_job_needs_one_assignment_and_one_report() -> None:
 
 
 def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
-    cluster = formed("a", "b", "c", works_ms=10)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     flow_control_counts: list[int] = []
     for count in (200, 1_000):
         jobs = cluster.peers["a"].put("t", count)
@@ -112,8 +112,8 @@ def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
 
 
 def test_delayed_job_needs_one_request_to_the_owner() -> None:
-    cluster = formed("a", "b", "c")
-    caller = next(peer for peer in cluster.peers.values() if not peer.owns)
+    cluster = form_cluster("a", "b", "c")
+    caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     take_message_counts(cluster)
     (job,) = caller.put("t", delay_ms=1_000)
     cluster.run(500)
@@ -126,22 +126,22 @@ def test_delayed_job_needs_one_request_to_the_owner() -> None:
 
 
 def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
-    cluster = formed("a", "b", "c", "d", "e")
+    cluster = form_cluster("a", "b", "c", "d", "e")
     take_message_counts(cluster)
     cluster.peers["a"].put("all")
     cluster.run(5_000)
     counts = take_message_counts(cluster)
     assert (counts[AssignJobs], counts[RunsFinished]) == (4, 4)
-    assert len(cluster.begun) == 5
+    assert len(cluster.started_runs) == 5
 
 
 def test_creating_an_occurrence_needs_no_extra_message() -> None:
-    cluster = formed("a", "b", "c", specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
     take_message_counts(cluster)
-    begun = len(cluster.begun)
+    begun = len(cluster.started_runs)
     cluster.run(20_000)
-    occurrences_count = len(cluster.begun) - begun
+    occurrences_count = len(cluster.started_runs) - begun
     counts = take_message_counts(cluster)
     assert occurrences_count >= 15
     assert counts.keys() <= {AppendEntries, ReplicaAck, AssignJobs, RunsStarted, RunsFinished, ReportsAcked}
@@ -154,7 +154,7 @@ def test_creating_an_occurrence_needs_no_extra_message() -> None:
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("at_once", [True, False])
 def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=10)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     rng = Random(seed)
     producer = cluster.peers[rng.choice("abc")]
     jobs = producer.put("t", 300) if at_once else []
@@ -162,21 +162,21 @@ def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
         jobs += producer.put("t")
         cluster.run(rng.randrange(1, 6))
     cluster.run(10_000)
-    shares = cluster.shares(jobs)
+    shares = cluster.runs_by_peer(jobs)
     assert sum(shares.values()) == 300
     assert all(75 <= shares[name] <= 126 for name in "abc"), shares
 
 
 def test_single_periodic_task_rotates_between_members() -> None:
-    cluster = formed("a", "b", "c", specs=(TICK,))
-    while len(cluster.begun) < 30:
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
+    while len(cluster.started_runs) < 30:
         cluster.run(1_000)
-    assert len({item.peer for item in cluster.begun}) >= 2
+    assert len({item.peer for item in cluster.started_runs}) >= 2
 
 
 def test_flood_does_not_delay_other_jobs_beyond_200_ms() -> None:
-    cluster = formed("a", "b", "c", works_ms=10, specs=(URGENT,))
-    owner = next(peer for peer in cluster.peers.values() if peer.owns)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=10, specs=(URGENT,))
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
     flood = one.put("t", 2_000)
     cluster.run(300)
@@ -192,18 +192,18 @@ def test_flood_does_not_delay_other_jobs_beyond_200_ms() -> None:
 
 def test_new_members_share_a_backlog_evenly() -> None:
     """The new members take even shares, and no job moves more than twice."""
-    cluster = formed("a", works_ms=100)
+    cluster = form_cluster("a", run_duration_ms=100)
     jobs = cluster.peers["a"].put("t", 2_000)
     cluster.run(100)
     for name in "bcdefghij":
         peer = cluster.start(name, "a")
-        peer.works_ms = 100
+        peer.run_duration_ms = 100
         peer.define(T)
-    cluster.until(lambda: all(len(item.view) == 10 for item in cluster.peers.values()), 20_000)
-    begun = len(cluster.begun)
-    cluster.until(lambda: len(cluster.begun) == len(jobs), 60_000)
-    assert cluster.repeats(jobs) == set()
-    after = Counter(item.peer for item in cluster.begun[begun:])
+    cluster.until(lambda: all(len(item.member_names) == 10 for item in cluster.peers.values()), 20_000)
+    begun = len(cluster.started_runs)
+    cluster.until(lambda: len(cluster.started_runs) == len(jobs), 60_000)
+    assert cluster.repeated_jobs(jobs) == set()
+    after = Counter(item.peer for item in cluster.started_runs[begun:])
     fair = sum(after.values()) / 10
     assert all(0.75 * fair <= after[name] <= 1.25 * fair for name in cluster.peers), after
     returned = Counter(
@@ -223,7 +223,7 @@ def test_new_members_share_a_backlog_evenly() -> None:
 @pytest.mark.parametrize("seed", range(DRAWS))
 def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None:
     rng = Random(seed)
-    cluster = formed("a", "b", "c", "d", "e", works_ms=100)
+    cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=100)
     victim, blocked, caller = rng.sample("abcde", 3)
     peers = cluster.peers
     ref = None
@@ -234,17 +234,17 @@ def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None
     for at_ms, action in moments:
         cluster.run(began_ms + at_ms - cluster.now_ms)
         if action == "kill":
-            ended = {item.peer for item in cluster.begun if item.run.job not in peers[item.peer].executing}
+            ended = {item.peer for item in cluster.started_runs if item.run.job not in peers[item.peer].executing}
             ran_before_death = ended & {victim}
             cluster.kill(victim)
         elif action == "block":
-            peers[blocked].age_from_ms = cluster.now_ms
+            peers[blocked].blocked_since_ms = cluster.now_ms
         else:
             peer = cluster.start("f", "a" if victim != "a" else "b")
-            peer.works_ms = 100
+            peer.run_duration_ms = 100
             peer.define(ALL)
     cluster.run(1_500)
-    peers[blocked].age_from_ms = None
+    peers[blocked].blocked_since_ms = None
     ref = peers[caller].ask(AwaitResult(job))
     cluster.until(lambda: ref in peers[caller].replies, 20_000)
     reply = peers[caller].replies[ref]
@@ -253,4 +253,4 @@ def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None
     assert statuses.keys() == set("abcde")
     assert all(statuses[name] is Status.SUCCEEDED for name in "abcde" if name != victim)
     assert statuses[victim] is Status.LOST or victim in ran_before_death
-    assert Counter(item.peer for item in cluster.begun) <= Counter("abcde")
+    assert Counter(item.peer for item in cluster.started_runs) <= Counter("abcde")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.journals import A, B, journal_of, slice_of
+from tests.unit.journals import A, B, journal_of, shard_with_jobs
 from zhero.core.failover.takeover import Takeover
 from zhero.sim.scene import DiskScenario, Scenario
 from zhero.sim.story import InvariantViolation
@@ -26,7 +26,8 @@ def start_from_journals(*disks: SimDisk) -> Simulation:
 def start_with_newer_replicas() -> Simulation:
     """Start two nodes, each of whose replicas is ahead of the other node's own shard."""
     return start_from_journals(
-        journal_of(A, slice_of(A, 1, 1), slice_of(B, 11, 3)), journal_of(B, slice_of(B, 11, 1), slice_of(A, 1, 3))
+        journal_of(A, shard_with_jobs(A, 1, 1), shard_with_jobs(B, 11, 3)),
+        journal_of(B, shard_with_jobs(B, 11, 1), shard_with_jobs(A, 1, 3)),
     )
 
 
@@ -47,7 +48,8 @@ def test_primaries_recover_from_each_others_newer_replicas() -> None:
 
 def test_job_with_two_primaries_is_detected() -> None:
     simulation = start_from_journals(
-        journal_of(A, slice_of(A, 1, 3), slice_of(B, 11, 1)), journal_of(B, slice_of(B, 3, 3), slice_of(A, 21, 1))
+        journal_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 11, 1)),
+        journal_of(B, shard_with_jobs(B, 3, 3), shard_with_jobs(A, 21, 1)),
     )
     with pytest.raises(InvariantViolation, match="P2: a job has two primaries: web-1 web-2"):
         simulation.run_until(30_000_000)

@@ -58,12 +58,12 @@ from zhero.core.schema.values import (
 from zhero.sim.surroundings.disk import SimDisk
 
 F = TypeVar("F")
-WRITES_MS = 2
+WRITE_DURATION_MS = 2
 """The default duration of a journal write."""
 
 
 @dataclass(frozen=True)
-class Begun:
+class StartedRun:
     """A run that a peer's executor has started."""
 
     peer: str
@@ -83,22 +83,22 @@ class Peer:
         *,
         node: NodeId | None = None,
         limits: Limits | None = None,
-        ahead_ms: int = 0,
+        clock_offset_ms: int = 0,
         disk: SimDisk | None = None,
-        has_elder: bool = False,
+        has_older_local_node: bool = False,
     ) -> None:
         number = len(cluster.peers) + 1
         self.name = name
         endpoint = f"tcp://{name}:1"
-        life = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
-        member = MemberInfo(life, name, endpoint, number, "0", f"tcp://{name}:2")
+        incarnation = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
+        member = MemberInfo(incarnation, name, endpoint, number, "0", f"tcp://{name}:2")
         limits = limits or Limits()
         self.cluster = cluster
-        self.ahead_ms = ahead_ms  # The error of this peer's clock.
+        self.clock_offset_ms = clock_offset_ms  # The error of this peer's clock.
         self.disk = disk
-        self.writes = True  # If false, writes never complete.
-        self.writes_ms = WRITES_MS  # The duration of a write.
-        self._writes_until_ms = 0  # Writes complete one after another.
+        self.can_write = True  # If false, writes never complete.
+        self.write_duration_ms = WRITE_DURATION_MS  # The duration of a write.
+        self._disk_busy_until_ms = 0  # Writes complete one after another.
         self.engine = Engine(
             member,
             limits,
@@ -106,39 +106,39 @@ class Peer:
             Random(number),
             profile=PROFILES["lan"],
             set_seeds=seeds,
-            has_older_local_node=has_elder,
+            has_older_local_node=has_older_local_node,
             journal=disk is not None,
             calendar=cluster.calendar,
             read_param=read_param,
             key_of=unique_key,
             values=VALUES,
         )
-        self.facts: list[EngineEvent] = []
+        self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
         self.runs: list[Run] = []
         self.links: dict[Incarnation, MemberInfo] = {}
         self.running = True
         self.stopped = False
-        self.age_from_ms: int | None = None  # Set this to block the peer's event loop from that time on.
-        self.beats = 0
-        self.next_beat_ms = cluster.now_ms + 1
+        self.blocked_since_ms: int | None = None  # Set this to block the peer's event loop from that time on.
+        self.heartbeat_count = 0
+        self.next_heartbeat_ms = cluster.now_ms + 1
         self.inbox: deque[tuple[int, Frame]] = deque()
-        self.works_ms: int | None = None  # The duration of a run; None means that the peer has no executor.
+        self.run_duration_ms: int | None = None  # The duration of a run; None means that the peer has no executor.
         self.executing: dict[JobId, Run] = {}
         self.interrupted: list[JobId] = []
         self._ref = 0
 
-    def do(self, act: Callable[[int], list[Effect]]) -> None:
+    def do(self, action: Callable[[int], list[Effect]]) -> None:
         """Pass one input to the engine, perform its effects and check the invariants."""
-        for effect in act(self.clock_ms):
-            self._carry_out(effect)
+        for effect in action(self.clock_ms):
+            self._perform(effect)
         self.engine.check()
 
-    def do_in_one_turn(self, acts: Sequence[Callable[[int], list[Effect]]]) -> None:
+    def do_batch(self, actions: Sequence[Callable[[int], list[Effect]]]) -> None:
         """Pass a batch of inputs made with `more=True`, as the driver does in one loop iteration."""
-        for act in acts:
-            for effect in act(self.clock_ms):
-                self._carry_out(effect)
+        for action in actions:
+            for effect in action(self.clock_ms):
+                self._perform(effect)
         if self.engine.has_more:
             self.do(self.engine.process_pending)
         self.engine.check()
@@ -161,7 +161,7 @@ class Peer:
         """The answer to the last call, or None if it has not arrived."""
         return self.replies.get(self._ref)
 
-    def hear(self, call: Call, within_ms: int = 10_000) -> Answer:
+    def ask_and_wait(self, call: Call, within_ms: int = 10_000) -> Answer:
         """Make a call and advance time until its answer arrives."""
         ref = self.ask(call)
         self.cluster.until(lambda: ref in self.replies, within_ms)
@@ -169,97 +169,97 @@ class Peer:
 
     def outcomes(self, jobs: Iterable[JobId], within_ms: int = 10_000) -> Counter[str]:
         """Wait for the jobs to finish, and count their outcomes by status."""
-        answers = [self.hear(AwaitResult(job), within_ms) for job in jobs]
-        return Counter(it.outcome.status.value if isinstance(it, JobResult) else repr(it) for it in answers)
+        answers = [self.ask_and_wait(AwaitResult(job), within_ms) for job in jobs]
+        return Counter(item.outcome.status.value if isinstance(item, JobResult) else repr(item) for item in answers)
 
-    def hear_lost(self, life: Incarnation) -> None:
+    def report_connection_lost(self, incarnation: Incarnation) -> None:
         """Report to the engine that its connection to a member was lost."""
-        self.do(partial(self.engine.handle_connection_lost, life))
+        self.do(partial(self.engine.handle_connection_lost, incarnation))
 
     def define(self, *specs: TaskSpec) -> None:
         self.do(partial(self.engine.set_tasks, specs))
 
-    def told(self, kind: type[F]) -> list[F]:
+    def events_of(self, kind: type[F]) -> list[F]:
         """Return the emitted events of one type."""
-        return [fact for fact in self.facts if isinstance(fact, kind)]
+        return [event for event in self.events if isinstance(event, kind)]
 
     @property
-    def life(self) -> Incarnation:
+    def incarnation(self) -> Incarnation:
         return self.engine.me.incarnation
 
     @property
     def clock_ms(self) -> int:
-        return self.cluster.now_ms + self.ahead_ms
+        return self.cluster.now_ms + self.clock_offset_ms
 
     @property
-    def turns(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the peer's event loop is running."""
-        return not self.stopped and self.age_from_ms is None
+        return not self.stopped and self.blocked_since_ms is None
 
     @property
-    def owns(self) -> bool:
+    def is_owner(self) -> bool:
         """Whether the peer considers itself the owner."""
-        return self.engine.owner == self.life
+        return self.engine.owner == self.incarnation
 
     @property
-    def view(self) -> list[str]:
+    def member_names(self) -> list[str]:
         """The names of the members that the peer sees, oldest first."""
         return [status.member.name for status in self.engine.members(self.clock_ms)]
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         cluster = self.cluster
         match effect:
             case Send(to, frame):
                 member = self.links.get(to)
                 if member is not None:
-                    cluster.carry(self, member.endpoint, frame)
+                    cluster.deliver(self, member.endpoint, frame)
             case SendToEndpoint(endpoint, frame):
-                cluster.carry(self, endpoint, frame)
+                cluster.deliver(self, endpoint, frame)
             case Connect(member):
                 self.links[member.incarnation] = member
-            case Disconnect(life):
-                self.links.pop(life, None)
+            case Disconnect(incarnation):
+                self.links.pop(incarnation, None)
             case Probe(member):
-                found = cluster.listener(self, member.endpoint)
+                probe_result = cluster.probe(self, member.endpoint)
                 cluster.later(
-                    1, lambda: self.do(partial(self.engine.handle_probe_result, member.incarnation, found)), self
+                    1, lambda: self.do(partial(self.engine.handle_probe_result, member.incarnation, probe_result)), self
                 )
             case Reply(ref, answer):
                 self.replies[ref] = answer
             case Start(runs):
                 self.runs += runs
-                for run in runs if self.works_ms is not None else ():
-                    self._begin(run)
+                for run in runs if self.run_duration_ms is not None else ():
+                    self._start_run(run)
             case Stop(job, requeue=True):
                 if job in self.executing:
                     cluster.later(1, partial(self._interrupt, self.executing[job]), self)
             case Stop(job):
                 if job in self.executing:
-                    cluster.later(1, partial(self._end, self.executing[job], Disposition.CANCELLED), self)
-            case Emit(fact):
-                self.facts.append(fact)
-                if isinstance(fact, PeerMisbehaved):
-                    cluster.judge(fact)
+                    cluster.later(1, partial(self._finish_run, self.executing[job], Disposition.CANCELLED), self)
+            case Emit(event):
+                self.events.append(event)
+                if isinstance(event, PeerMisbehaved):
+                    cluster.check_misbehavior(event)
             case Persist():
-                self._writes_until_ms = max(cluster.now_ms + self.writes_ms, self._writes_until_ms)
-                cluster.later(self._writes_until_ms - cluster.now_ms, partial(self._persist, effect), self)
+                self._disk_busy_until_ms = max(cluster.now_ms + self.write_duration_ms, self._disk_busy_until_ms)
+                cluster.later(self._disk_busy_until_ms - cluster.now_ms, partial(self._persist, effect), self)
             case _:
                 pass
 
     def _persist(self, persist: Persist) -> None:
         assert self.disk is not None
-        if self.writes:
+        if self.can_write:
             self.disk.write([persist])
             self.do(partial(self.engine.handle_persisted, persist.ticket))
 
     # --- executor -----------------------------------------------------------------------------------------------------
 
-    def _begin(self, run: Run) -> None:
-        assert self.works_ms is not None
+    def _start_run(self, run: Run) -> None:
+        assert self.run_duration_ms is not None
         self.executing[run.job] = run
-        self.cluster.begun.append(Begun(self.name, run, self.cluster.now_ms))
+        self.cluster.started_runs.append(StartedRun(self.name, run, self.cluster.now_ms))
         self.cluster.later(1, partial(self.do, partial(self.engine.handle_started, [run.job])), self)
-        self.cluster.later(1 + self.works_ms, partial(self._end, run, Disposition.DONE), self)
+        self.cluster.later(1 + self.run_duration_ms, partial(self._finish_run, run, Disposition.DONE), self)
 
     def _interrupt(self, run: Run) -> None:
         if self.executing.get(run.job) is run:
@@ -267,14 +267,14 @@ class Peer:
             self.interrupted.append(run.job)
             self.do(lambda now_ms: self.engine.handle_finished([interrupted_report(run, has_started=True)], now_ms))
 
-    def _end(self, run: Run, verdict: Disposition) -> None:
+    def _finish_run(self, run: Run, disposition: Disposition) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
-            if verdict is Disposition.DONE:
-                verdict, outcome = self.cluster.work(run)
+            if disposition is Disposition.DONE:
+                disposition, outcome = self.cluster.work(run)
             else:
                 outcome = Outcome(Status.CANCELLED)
-            self.do(partial(self.engine.handle_finished, [RunReport(run.job, run.attempt, verdict, outcome)]))
+            self.do(partial(self.engine.handle_finished, [RunReport(run.job, run.attempt, disposition, outcome)]))
 
 
 class Cluster:
@@ -286,21 +286,21 @@ class Cluster:
         self.calendar: NextCronTime = no_cron_times
         # Decides the result of each run.
         self.work: Callable[[Run], tuple[Disposition, Outcome]] = lambda run: (Disposition.DONE, SUCCEEDED)
-        self.begun: list[Begun] = []
+        self.started_runs: list[StartedRun] = []
         self.peers: dict[str, Peer] = {}
         self.cuts: set[tuple[str, str]] = set()  # Cut links, as (sender, receiver).
         self.refused: set[tuple[str, str]] = set()  # Links on which a firewall refuses connections.
         self.is_one_host = True
-        self.mad: set[str] = set()  # The peers that are allowed to send invalid messages.
-        self.way_ms = 1  # The time that a frame takes to arrive.
+        self.faulty: set[str] = set()  # The peers that are allowed to send invalid messages.
+        self.latency_ms = 1  # The time that a frame takes to arrive.
         self.frames: list[Frame] = []  # All frames that were sent, except heartbeats.
-        self._later: list[tuple[int, Peer, Callable[[], None]]] = []
+        self._timers: list[tuple[int, Peer, Callable[[], None]]] = []
         self._ids = 77 << 64
 
-    def judge(self, fact: PeerMisbehaved) -> None:
+    def check_misbehavior(self, event: PeerMisbehaved) -> None:
         """Fail the test if a correct peer is reported as misbehaving, because that indicates a bug in the engine."""
-        sane = [peer.life for name, peer in self.peers.items() if name not in self.mad]
-        assert fact.peer not in sane, fact
+        correct = [peer.incarnation for name, peer in self.peers.items() if name not in self.faulty]
+        assert event.peer not in correct, event
 
     def new_id(self) -> JobId:
         self._ids += 1
@@ -311,12 +311,12 @@ class Cluster:
         name: str,
         *seeds: str,
         slots: int = 4,
-        ahead_ms: int = 0,
+        clock_offset_ms: int = 0,
         disk: SimDisk | None = None,
         has_disk: bool = False,
         node: NodeId | None = None,
-        has_elder: bool = False,
-        visits: bool = False,
+        has_older_local_node: bool = False,
+        is_recovery_node: bool = False,
     ) -> Peer:
         """Start a peer.
 
@@ -339,36 +339,36 @@ class Cluster:
             boot,
             node=node,
             limits=self.limits,
-            ahead_ms=ahead_ms,
+            clock_offset_ms=clock_offset_ms,
             disk=disk,
-            has_elder=has_elder,
+            has_older_local_node=has_older_local_node,
         )
         self.peers[name] = peer
-        if visits:
+        if is_recovery_node:
             peer.engine.become_recovery_node()
         if disk is not None:
             peer.do(partial(peer.engine.restore, disk.recover()))
-        self._run(peer)
+        self._step(peer)
         peer.do(partial(peer.engine.set_capacity, slots))
         return peer
 
-    def runs_of(self, jobs: Iterable[JobId]) -> list[Begun]:
+    def runs_of(self, jobs: Iterable[JobId]) -> list[StartedRun]:
         """Return all runs of these jobs, in the order in which they started."""
         wanted = set(jobs)
-        return [it for it in self.begun if it.run.job in wanted]
+        return [item for item in self.started_runs if item.run.job in wanted]
 
-    def shares(self, jobs: Iterable[JobId]) -> Counter[str]:
+    def runs_by_peer(self, jobs: Iterable[JobId]) -> Counter[str]:
         """Count the runs of these jobs by peer name."""
-        return Counter(it.peer for it in self.runs_of(jobs))
+        return Counter(item.peer for item in self.runs_of(jobs))
 
-    def repeats(self, jobs: Iterable[JobId]) -> set[JobId]:
+    def repeated_jobs(self, jobs: Iterable[JobId]) -> set[JobId]:
         """Return the jobs that have started more than once."""
-        counts = Counter(it.run.job for it in self.runs_of(jobs))
+        counts = Counter(item.run.job for item in self.runs_of(jobs))
         return {job for job, count in counts.items() if count > 1}
 
-    def said(self, kind: type[Message]) -> list[Message]:
+    def sent(self, kind: type[Message]) -> list[Message]:
         """Return all sent messages of one type, including retransmissions."""
-        return [it for frame in self.frames for it in (*frame.messages, *frame.reliable) if isinstance(it, kind)]
+        return [item for frame in self.frames for item in (*frame.messages, *frame.reliable) if isinstance(item, kind)]
 
     def restart(self, name: str, *seeds: str) -> Peer:
         """Replace a peer with a new process that has the same endpoints and disk."""
@@ -382,8 +382,8 @@ class Cluster:
         dead = self.peers[name]
         dead.running = False
         for peer in self._alive():
-            if dead.life in peer.links:
-                self.later(1, partial(peer.hear_lost, dead.life), peer)
+            if dead.incarnation in peer.links:
+                self.later(1, partial(peer.report_connection_lost, dead.incarnation), peer)
 
     def cut(self, one: str, other: str, *, both: bool = True) -> None:
         self.cuts.add((one, other))
@@ -393,18 +393,18 @@ class Cluster:
     def heal(self) -> None:
         self.cuts.clear()
 
-    def run(self, span_ms: int) -> None:
+    def run(self, duration_ms: int) -> None:
         """Advance time by `duration_ms`, jumping from one scheduled event to the next."""
-        until_ms = self.now_ms + span_ms
+        until_ms = self.now_ms + duration_ms
         while (next_ms := self._next_ms()) <= until_ms:
             self.now_ms = max(self.now_ms, next_ms)
-            due = [it for it in self._later if it[0] <= self.now_ms and it[1].turns]
-            self._later = [it for it in self._later if it[0] > self.now_ms or not it[1].turns]
-            for _, peer, act in due:
+            due = [item for item in self._timers if item[0] <= self.now_ms and item[1].is_responsive]
+            self._timers = [item for item in self._timers if item[0] > self.now_ms or not item[1].is_responsive]
+            for _, peer, action in due:
                 if peer.running:
-                    act()
+                    action()
             for peer in self._alive():
-                self._run(peer)
+                self._step(peer)
         self.now_ms = until_ms
 
     def until(self, condition: Callable[[], bool], within_ms: int = 10_000) -> None:
@@ -415,67 +415,67 @@ class Cluster:
             self.run(min(10, until_ms - self.now_ms))
 
     def _next_ms(self) -> int:
-        moments = [at_ms for at_ms, peer, _ in self._later if peer.turns]
+        times_ms = [at_ms for at_ms, peer, _ in self._timers if peer.is_responsive]
         for peer in self._alive():
             if peer.stopped:
                 continue
-            moments.append(peer.next_beat_ms)
+            times_ms.append(peer.next_heartbeat_ms)
             deadline_ms = peer.engine.deadline_ms()
-            if peer.age_from_ms is None:
-                moments += [peer.inbox[0][0]] if peer.inbox else []
-                moments += [] if deadline_ms is None else [deadline_ms - peer.ahead_ms]
-        return min(moments, default=1 << 62)
+            if peer.blocked_since_ms is None:
+                times_ms += [peer.inbox[0][0]] if peer.inbox else []
+                times_ms += [] if deadline_ms is None else [deadline_ms - peer.clock_offset_ms]
+        return min(times_ms, default=1 << 62)
 
-    def later(self, span_ms: int, act: Callable[[], None], peer: Peer) -> None:
-        self._later.append((self.now_ms + span_ms, peer, act))
+    def later(self, duration_ms: int, action: Callable[[], None], peer: Peer) -> None:
+        self._timers.append((self.now_ms + duration_ms, peer, action))
 
     def _alive(self) -> list[Peer]:
         return [peer for peer in self.peers.values() if peer.running]
 
-    def _run(self, peer: Peer) -> None:
+    def _step(self, peer: Peer) -> None:
         if peer.stopped:
             return
-        if self.now_ms >= peer.next_beat_ms:
-            peer.next_beat_ms = self.now_ms + peer.engine.heartbeat_ms
+        if self.now_ms >= peer.next_heartbeat_ms:
+            peer.next_heartbeat_ms = self.now_ms + peer.engine.heartbeat_ms
             self._publish(peer)
-        if peer.age_from_ms is not None:
+        if peer.blocked_since_ms is not None:
             return
         frames = []
         while peer.inbox and peer.inbox[0][0] <= self.now_ms:
             frames.append(peer.inbox.popleft()[1])
         if frames:
             receive = peer.engine.receive
-            peer.do_in_one_turn([partial(receive, frame, more=frame is not frames[-1]) for frame in frames])
+            peer.do_batch([partial(receive, frame, more=frame is not frames[-1]) for frame in frames])
         deadline_ms = peer.engine.deadline_ms()
         if deadline_ms is not None and deadline_ms <= peer.clock_ms:
             peer.do(peer.engine.tick)
 
     def _publish(self, peer: Peer) -> None:
-        peer.beats += 1
+        peer.heartbeat_count += 1
         frame = peer.engine.make_heartbeat(peer.clock_ms)
-        (beat,) = frame.messages
-        assert isinstance(beat, Heartbeat)
-        age_ms = 0 if peer.age_from_ms is None else self.now_ms - peer.age_from_ms
-        frame = Frame(frame.sender, None, [replace(beat, number=peer.beats, age_ms=age_ms)])
+        (heartbeat,) = frame.messages
+        assert isinstance(heartbeat, Heartbeat)
+        age_ms = 0 if peer.blocked_since_ms is None else self.now_ms - peer.blocked_since_ms
+        frame = Frame(frame.sender, None, [replace(heartbeat, number=peer.heartbeat_count, age_ms=age_ms)])
         for other in self._alive():
-            if peer.life in other.links and (peer.name, other.name) not in self.cuts:
+            if peer.incarnation in other.links and (peer.name, other.name) not in self.cuts:
                 other.inbox.append((self.now_ms + 1, frame))
 
-    def carry(self, sender: Peer, endpoint: str, frame: Frame) -> None:
+    def deliver(self, sender: Peer, endpoint: str, frame: Frame) -> None:
         self.frames.append(frame)
-        receiver = self._at(endpoint)
+        receiver = self._peer_at(endpoint)
         if receiver is not None and (sender.name, receiver.name) not in self.cuts:
-            receiver.inbox.append((self.now_ms + self.way_ms, frame))
+            receiver.inbox.append((self.now_ms + self.latency_ms, frame))
 
-    def listener(self, sender: Peer, endpoint: str) -> ProbeResult:
+    def probe(self, sender: Peer, endpoint: str) -> ProbeResult:
         name = endpoint.removeprefix("tcp://").partition(":")[0]
         if (sender.name, name) in self.refused:
             return ProbeResult.REFUSED
-        if self._at(endpoint) is not None or (sender.name, name) in self.cuts:
+        if self._peer_at(endpoint) is not None or (sender.name, name) in self.cuts:
             return ProbeResult.UNKNOWN
         return ProbeResult.GONE if self.is_one_host else ProbeResult.REFUSED
 
-    def _at(self, endpoint: str) -> Peer | None:
+    def _peer_at(self, endpoint: str) -> Peer | None:
         name = endpoint.removeprefix("tcp://").partition(":")[0]
         peer = self.peers.get(name)
         return peer if peer is not None and peer.running else None
@@ -487,13 +487,13 @@ ALL = TaskSpec("all", scope="all")
 TICK = TaskSpec("tick", frequency_ms=1_000)
 
 
-def formed(
+def form_cluster(
     *names: str,
-    works_ms: int | None = 5,
+    run_duration_ms: int | None = 5,
     limits: Limits | None = None,
     slots: int = 4,
     specs: tuple[TaskSpec, ...] = (),
-    ahead_ms: dict[str, int] | None = None,
+    clock_offset_ms: dict[str, int] | None = None,
     disks: bool = False,
 ) -> Cluster:
     """Return a stable cluster of these peers, with an elected owner and in-sync replicas."""
@@ -503,14 +503,14 @@ def formed(
             name,
             *(other for other in names if other != name),
             slots=slots,
-            ahead_ms=(ahead_ms or {}).get(name, 0),
+            clock_offset_ms=(clock_offset_ms or {}).get(name, 0),
             has_disk=disks,
         )
-        peer.works_ms = works_ms
+        peer.run_duration_ms = run_duration_ms
         peer.define(T, ONCE, ALL, *specs)
     cluster.run(8_000)
     for peer in cluster.peers.values():
-        assert len(peer.view) == len(names)
+        assert len(peer.member_names) == len(names)
         assert peer.engine.owner is not None
-    assert sum(peer.owns for peer in cluster.peers.values()) == 1
+    assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
     return cluster

@@ -23,8 +23,8 @@ class FakeHub(Channel):
         self.calls: list[Call] = []
         self.answers: dict[type, Answer | None] = {}
         self.pending: list[concurrent.futures.Future[Answer]] = []
-        self.said: list[tuple[str, str]] = []
-        self.waits = 0
+        self.logged: list[tuple[str, str]] = []
+        self.waiting_count = 0
         self.ids = map(JobId, itertools.count(1))
 
     @property
@@ -32,7 +32,7 @@ class FakeHub(Channel):
         return [call for call in self.calls if isinstance(call, Enqueue)]
 
     def log(self, message: str, severity: str = "info") -> None:
-        self.said.append((message, severity))
+        self.logged.append((message, severity))
 
     async def ask(self, call: Call) -> Answer:
         self.calls.append(call)
@@ -67,11 +67,11 @@ class FakeHub(Channel):
 
     @contextmanager
     def waiting_sync(self) -> Iterator[None]:
-        self.waits += 1
+        self.waiting_count += 1
         try:
             yield
         finally:
-            self.waits -= 1
+            self.waiting_count -= 1
 
     def wall_ms(self) -> float:
         return self.now_ms

@@ -19,34 +19,34 @@ HEADER = Header("t", result_ttl_ms=3_600_000)
 A, B = Incarnation(NodeId(b"a" * 16), 5, 0), Incarnation(NodeId(b"b" * 16), 5, 0)
 
 
-def slice_of(home: Incarnation, first: int, count: int) -> Shard:
+def shard_with_jobs(primary: Incarnation, first: int, count: int) -> Shard:
     """Return a shard with `count` jobs, each added by its own entry."""
-    shard = Shard("own", home, 1, Limits())
+    shard = Shard("own", primary, 1, Limits())
     for number in range(first, first + count):
         shard.apply(Put(HEADER, [(JobId(number), NO_PARAMS)], 1_000 + number))
     return shard
 
 
-def journal_of(home: Incarnation, own: Shard, copied: Shard) -> SimDisk:
+def journal_of(primary: Incarnation, own: Shard, replica: Shard) -> SimDisk:
     """Return the disk of a node that is the primary of `own` and a backup of `replica`."""
-    disk = SimDisk(home.node)
-    disk.write(writes_of(home, own, copied))
-    disk.boot = home.boot
+    disk = SimDisk(primary.node)
+    disk.write(writes_of(primary, own, replica))
+    disk.boot = primary.boot
     return disk
 
 
-def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
+def writes_of(primary: Incarnation, own: Shard, replica: Shard) -> list[Persist]:
     """Return the journal writes of a node that is the primary of `own` and a backup of `replica`."""
     outbox = Outbox()
-    shards = LocalShards(ShardLog(Shard("own", home, 1, Limits())))
+    shards = LocalShards(ShardLog(Shard("own", primary, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)
     journal = JournalWriter(
-        MemberList(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
+        MemberList(MemberInfo(primary, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
     )
-    for job, held in own.ready.items():
-        shards.own.append(Put(own.headers.header_of(held), [(job, NO_PARAMS)], 1_000 + job))
-    shard_id = ShardId("own", copied.primary, 1)
-    replicas.handle_start_replica(copied.primary, StartReplica(shard_id, copied.last_index, 1_000), 1_000)
-    replicas.handle_snapshot_chunk(copied.primary, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
+    for job, packed in own.ready.items():
+        shards.own.append(Put(own.headers.header_of(packed), [(job, NO_PARAMS)], 1_000 + job))
+    shard_id = ShardId("own", replica.primary, 1)
+    replicas.handle_start_replica(replica.primary, StartReplica(shard_id, replica.last_index, 1_000), 1_000)
+    replicas.handle_snapshot_chunk(replica.primary, SnapshotChunk(shard_id, next(export_all(replica)), True), 1_000)
     journal.flush(None, 1_000)
     return [effect for effect in outbox.drain() if isinstance(effect, Persist)]

@@ -29,7 +29,7 @@ from zhero.runtime.execution.handlers import (
     delay_to_ms,
 )
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 Function = Callable[[dict[str, Any]], Any]
 
 
@@ -39,16 +39,16 @@ def task(
     return Handler(name, "async", call, timeout_ms, retries, backoff or Backoff(), None)
 
 
-class Stage:
+class Harness:
     """An executor that is open inside `async with`, and a record of its reports."""
 
     def __init__(self, *handlers: Handler, workers: int = 2, result_max_bytes: int = 1000) -> None:
         self.started: list[int] = []
-        self.ended: dict[int, RunReport] = {}
+        self.finished_jobs: dict[int, RunReport] = {}
         self.order: list[int] = []
         self.handlers = {handler.name: handler for handler in handlers}
-        self._news = asyncio.Event()
-        self._made = 0
+        self._has_reports = asyncio.Event()
+        self._run_count = 0
         self.executor = Executor(
             workers,
             self.handlers,
@@ -62,32 +62,32 @@ class Stage:
     def _take(self) -> None:
         self.started += self.executor.take_started()
         for finished in self.executor.take_finished():
-            assert finished.job not in self.ended, "reported twice"
+            assert finished.job not in self.finished_jobs, "reported twice"
             if finished.disposition is Disposition.DONE and finished.job not in self.started:
                 self.started.append(finished.job)  # a job that succeeds without suspending has no start report
-            self.ended[finished.job] = finished
+            self.finished_jobs[finished.job] = finished
             self.order.append(finished.job)
-        self._news.set()
+        self._has_reports.set()
 
-    def make(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Run:
-        self._made += 1
+    def make_run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Run:
+        self._run_count += 1
         data = encode(params, "params") if data is None else data
-        return Run(JobId(self._made), Header(name), data, attempt=tries, tries=tries, epoch=7, enqueued_at_ms=5)
+        return Run(JobId(self._run_count), Header(name), data, attempt=tries, tries=tries, epoch=7, enqueued_at_ms=5)
 
     def submit(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> JobId:
-        run = self.make(name, tries=tries, data=data, **params)
+        run = self.make_run(name, tries=tries, data=data, **params)
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: int) -> RunReport:
-        async with asyncio.timeout(PATIENCE_S):
-            while job not in self.ended:
-                self._news.clear()
-                await self._news.wait()
-        return self.ended[job]
+    async def wait_finished(self, job: int) -> RunReport:
+        async with asyncio.timeout(TIMEOUT_S):
+            while job not in self.finished_jobs:
+                self._has_reports.clear()
+                await self._has_reports.wait()
+        return self.finished_jobs[job]
 
     async def run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> RunReport:
-        return await self.end_of(self.submit(name, tries=tries, data=data, **params))
+        return await self.wait_finished(self.submit(name, tries=tries, data=data, **params))
 
     async def __aenter__(self) -> Self:
         self.executor.open()
@@ -96,17 +96,17 @@ class Stage:
     async def __aexit__(self, *_: object) -> None:
         others = asyncio.all_tasks()
         await self.executor.close()
-        workers = {it for it in asyncio.all_tasks() if it.get_name() == "zhero-worker" or it not in others}
+        workers = {item for item in asyncio.all_tasks() if item.get_name() == "zhero-worker" or item not in others}
         assert not workers, "close left workers behind"
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.001)
 
 
-async def turns() -> None:
+async def run_ready_callbacks() -> None:
     """Yield to the loop until all ready callbacks have run."""
     for _ in range(20):
         await asyncio.sleep(0)
@@ -116,8 +116,8 @@ def outcome_of(call: Function, *, tries: int = 1, retries: int = 0, backoff: Bac
     """Run one job and return its report."""
 
     async def scenario() -> RunReport:
-        async with Stage(task("it", call, retries=retries, backoff=backoff)) as stage:
-            return await stage.run("it", tries=tries)
+        async with Harness(task("it", call, retries=retries, backoff=backoff)) as harness:
+            return await harness.run("it", tries=tries)
 
     return asyncio.run(scenario())
 
@@ -142,11 +142,11 @@ async def echo(params: dict[str, Any]) -> dict[str, Any]:
 
 def test_job_receives_arguments_and_reports_encoded_result() -> None:
     async def scenario() -> None:
-        async with Stage(task("echo", echo)) as stage:
-            finished = await stage.run("echo", a=(1, 2), b=timedelta(days=1))
+        async with Harness(task("echo", echo)) as harness:
+            finished = await harness.run("echo", a=(1, 2), b=timedelta(days=1))
             assert (finished.disposition, finished.outcome.status) == (Disposition.DONE, Status.SUCCEEDED)
             assert decode(finished.outcome.result) == {"a": (1, 2), "b": timedelta(days=1)}
-            assert stage.started == [finished.job]
+            assert harness.started == [finished.job]
 
     asyncio.run(scenario())
 
@@ -165,15 +165,15 @@ def test_any_awaitable_is_awaited() -> None:
 def test_failed_job_is_retried_with_backoff_until_retries_run_out() -> None:
     backoff = Backoff(first_ms=100, factor=3, jitter=0)
     fail = raising(ValueError("no"))
-    verdicts = [outcome_of(fail, tries=tries, retries=2, backoff=backoff) for tries in (1, 2, 3)]
-    assert [(it.disposition, it.delay_ms) for it in verdicts] == [
+    reports = [outcome_of(fail, tries=tries, retries=2, backoff=backoff) for tries in (1, 2, 3)]
+    assert [(item.disposition, item.delay_ms) for item in reports] == [
         (Disposition.RETRY, 100),
         (Disposition.RETRY, 300),
         (Disposition.DEAD, 0),
     ]
-    failure = verdicts[2].outcome.failure
+    failure = reports[2].outcome.failure
     assert failure is not None
-    assert (verdicts[2].outcome.status, failure.kind, failure.message) == (Status.FAILED, "ValueError", "no")
+    assert (reports[2].outcome.status, failure.kind, failure.message) == (Status.FAILED, "ValueError", "no")
 
 
 def test_backoff_is_capped_and_jittered() -> None:
@@ -185,7 +185,7 @@ def test_backoff_is_capped_and_jittered() -> None:
 
 
 @pytest.mark.parametrize(
-    ("signal", "tries", "verdict", "status", "delay_ms"),
+    ("signal", "tries", "disposition", "status", "delay_ms"),
     [
         (Retry("later", run_in=1.5), 1, Disposition.RETRY, Status.FAILED, 1500),
         (Retry(run_in=timedelta(microseconds=1)), 1, Disposition.RETRY, Status.FAILED, 1),
@@ -197,26 +197,26 @@ def test_backoff_is_capped_and_jittered() -> None:
     ],
 )
 def test_retry_snooze_and_discard_decide_the_disposition(
-    signal: Exception, tries: int, verdict: Disposition, status: Status, delay_ms: int
+    signal: Exception, tries: int, disposition: Disposition, status: Status, delay_ms: int
 ) -> None:
     backoff = Backoff(first_ms=250, jitter=0)
     finished = outcome_of(raising(signal), tries=tries, retries=1, backoff=backoff)
-    assert (finished.disposition, finished.outcome.status, finished.delay_ms) == (verdict, status, delay_ms)
+    assert (finished.disposition, finished.outcome.status, finished.delay_ms) == (disposition, status, delay_ms)
     assert finished.outcome.failure is not None
     assert finished.outcome.failure.message == str(signal)
 
 
-@pytest.mark.parametrize("span", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
-def test_invalid_run_in_dead_letters_the_job(span: Any) -> None:
-    finished = outcome_of(raising(Snooze(run_in=span)), retries=5)
+@pytest.mark.parametrize("run_in", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
+def test_invalid_run_in_dead_letters_the_job(run_in: Any) -> None:
+    finished = outcome_of(raising(Snooze(run_in=run_in)), retries=5)
     assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
     assert finished.outcome.failure is not None
     assert "run_in=" in finished.outcome.failure.message
 
 
-@pytest.mark.parametrize(("span", "ms"), [(0.0001, 1), (0.1, 100), (1.1, 1100), (2, 2000), (0, 0), (2.0005, 2001)])
-def test_run_in_is_rounded_up_to_milliseconds(span: float, ms: int) -> None:
-    assert delay_to_ms(span) == ms
+@pytest.mark.parametrize(("run_in", "ms"), [(0.0001, 1), (0.1, 100), (1.1, 1100), (2, 2000), (0, 0), (2.0005, 2001)])
+def test_run_in_is_rounded_up_to_milliseconds(run_in: float, ms: int) -> None:
+    assert delay_to_ms(run_in) == ms
 
 
 class Unprintable(Exception):
@@ -240,12 +240,12 @@ class Unprintable(Exception):
 )
 def test_executor_survives_unusual_exceptions(error: BaseException) -> None:
     async def scenario() -> None:
-        async with Stage(task("bad", raising(error)), task("good", nothing), workers=1) as stage:
-            finished = await stage.run("bad")
+        async with Harness(task("bad", raising(error)), task("good", nothing), workers=1) as harness:
+            finished = await harness.run("bad")
             assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
             assert finished.outcome.failure is not None
             assert len(str(finished.outcome.failure).encode()) < 100_000
-            assert (await stage.run("good")).disposition is Disposition.DONE
+            assert (await harness.run("good")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -293,8 +293,8 @@ def test_job_with_oversized_result_still_succeeds() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x01", b"\x90"])
 def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
     async def scenario() -> None:
-        async with Stage(task("echo", echo, retries=5)) as stage:
-            finished = await stage.run("echo", data=data)
+        async with Harness(task("echo", echo, retries=5)) as harness:
+            finished = await harness.run("echo", data=data)
             assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
 
     asyncio.run(scenario())
@@ -302,13 +302,13 @@ def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
 
 def test_job_of_a_removed_task_is_dead_lettered() -> None:
     async def scenario() -> None:
-        async with Stage(workers=1) as stage:
-            finished = await stage.run("gone")
+        async with Harness(workers=1) as harness:
+            finished = await harness.run("gone")
             assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
             assert finished.outcome.failure is not None
             assert finished.outcome.failure.kind == "TaskNotFound"
-            stage.handlers["gone"] = task("gone", nothing)
-            assert (await stage.run("gone")).disposition is Disposition.DONE
+            harness.handlers["gone"] = task("gone", nothing)
+            assert (await harness.run("gone")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -317,69 +317,69 @@ def test_keyboard_interrupt_propagates_and_the_job_is_reported() -> None:
     finished: list[RunReport] = []
 
     async def scenario() -> None:
-        stage = Stage(task("it", raising(KeyboardInterrupt())))
-        stage.executor.open()
-        stage.submit("it")
+        harness = Harness(task("it", raising(KeyboardInterrupt())))
+        harness.executor.open()
+        harness.submit("it")
         try:
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(TIMEOUT_S)
         finally:
-            finished.extend(stage.executor.take_finished() or stage.ended.values())
-            await stage.executor.close()
+            finished.extend(harness.executor.take_finished() or harness.finished_jobs.values())
+            await harness.executor.close()
 
     with pytest.raises(KeyboardInterrupt):
         asyncio.run(scenario())
-    assert [it.outcome.status for it in finished] == [Status.FAILED]
+    assert [item.outcome.status for item in finished] == [Status.FAILED]
 
 
 # --- slots --------------------------------------------------------------------------------------------------------
 
 
-class Crowd:
+class BlockingTask:
     """A task whose jobs block until the gate opens, and which records their peak concurrency."""
 
     def __init__(self) -> None:
-        self.inside = 0
-        self.most = 0
+        self.running_count = 0
+        self.peak = 0
         self.gate = asyncio.Event()
 
-    async def stay(self, params: dict[str, Any]) -> None:
-        self.inside += 1
-        self.most = max(self.most, self.inside)
+    async def block(self, params: dict[str, Any]) -> None:
+        self.running_count += 1
+        self.peak = max(self.peak, self.running_count)
         await self.gate.wait()
-        self.inside -= 1
+        self.running_count -= 1
 
 
 def test_concurrency_is_limited_to_the_worker_count() -> None:
     async def scenario() -> None:
-        crowd = Crowd()
-        async with Stage(task("stay", crowd.stay), workers=3) as stage:
-            jobs = [stage.submit("stay") for _ in range(4)]
-            await until(lambda: crowd.inside == 3)
-            await turns()
-            assert (crowd.inside, stage.started) == (3, jobs[:3])
-            crowd.gate.set()
+        blocking = BlockingTask()
+        async with Harness(task("stay", blocking.block), workers=3) as harness:
+            jobs = [harness.submit("stay") for _ in range(4)]
+            await until(lambda: blocking.running_count == 3)
+            await run_ready_callbacks()
+            assert (blocking.running_count, harness.started) == (3, jobs[:3])
+            blocking.gate.set()
             for job in jobs:
-                await stage.end_of(job)
-            assert (crowd.most, stage.started) == (3, jobs)
+                await harness.wait_finished(job)
+            assert (blocking.peak, harness.started) == (3, jobs)
 
     asyncio.run(scenario())
 
 
 def test_jobs_start_in_submission_order() -> None:
     async def scenario() -> None:
-        async with Stage(task("it", nothing), workers=1) as stage:
-            runs = [stage.make("it") for _ in range(100)]
-            stage.executor.submit(runs)
-            await stage.end_of(runs[-1].job)
-            assert stage.started == stage.order == [run.job for run in runs]
+        async with Harness(task("it", nothing), workers=1) as harness:
+            runs = [harness.make_run("it") for _ in range(100)]
+            harness.executor.submit(runs)
+            await harness.wait_finished(runs[-1].job)
+            assert harness.started == harness.order == [run.job for run in runs]
 
     asyncio.run(scenario())
 
 
 def test_executor_without_workers_has_no_capacity() -> None:
     async def scenario() -> None:
-        async with Stage(task("it", nothing), workers=0) as stage:
-            assert stage.executor.capacity() == 0
+        async with Harness(task("it", nothing), workers=0) as harness:
+            assert harness.executor.capacity() == 0
 
     asyncio.run(scenario())
 
@@ -396,9 +396,9 @@ def test_wake_is_called_once_until_reports_are_taken() -> None:
             logger=logging.getLogger("zhero.test"),
         )
         executor.open()
-        stage = Stage()
+        harness = Harness()
         for round_ in (1, 2):
-            executor.submit([stage.make("it") for _ in range(5)])
+            executor.submit([harness.make_run("it") for _ in range(5)])
             await until(lambda: len(executor.finished) == 5)
             assert len(woken) == round_
             assert (len(executor.take_started()), len(executor.take_finished())) == (0, 5)
@@ -420,8 +420,8 @@ def test_start_is_reported_unless_job_succeeds_immediately() -> None:
             3, tasks, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger("zhero.test")
         )
         executor.open()
-        stage = Stage()
-        runs = [stage.make(name) for name in tasks]
+        harness = Harness()
+        runs = [harness.make_run(name) for name in tasks]
         executor.submit(runs)
         await until(lambda: len(executor.finished) == 3)
         assert executor.take_started() == [runs[1].job, runs[2].job]
@@ -432,42 +432,42 @@ def test_start_is_reported_unless_job_succeeds_immediately() -> None:
 
 def test_jobs_are_prefetched_only_while_they_are_short() -> None:
     async def scenario() -> None:
-        crowd = Crowd()
-        async with Stage(task("it", nothing), task("stay", crowd.stay), workers=2) as stage:
-            assert stage.executor.capacity() == 2
-            runs = [stage.make("it") for _ in range(200)]
-            stage.executor.submit(runs)
-            await stage.end_of(runs[-1].job)
-            assert stage.executor.capacity() > 10
-            job = stage.submit("stay")
-            await until(lambda: stage.executor.capacity() == 2)
-            crowd.gate.set()
-            await stage.end_of(job)
+        blocking = BlockingTask()
+        async with Harness(task("it", nothing), task("stay", blocking.block), workers=2) as harness:
+            assert harness.executor.capacity() == 2
+            runs = [harness.make_run("it") for _ in range(200)]
+            harness.executor.submit(runs)
+            await harness.wait_finished(runs[-1].job)
+            assert harness.executor.capacity() > 10
+            job = harness.submit("stay")
+            await until(lambda: harness.executor.capacity() == 2)
+            blocking.gate.set()
+            await harness.wait_finished(job)
 
     asyncio.run(scenario())
 
 
 def test_burst_of_non_suspending_jobs_yields_to_the_loop() -> None:
     async def scenario() -> None:
-        turns = 0
+        iterations = 0
         burst_over = False
 
         def turn() -> None:
-            nonlocal turns
-            turns += 1
+            nonlocal iterations
+            iterations += 1
             if not burst_over:
                 asyncio.get_running_loop().call_soon(turn)
 
         async def spin(params: dict[str, Any]) -> None:
             sum(range(20_000))
 
-        async with Stage(task("spin", spin), workers=1) as stage:
-            runs = [stage.make("spin") for _ in range(100)]
+        async with Harness(task("spin", spin), workers=1) as harness:
+            runs = [harness.make_run("spin") for _ in range(100)]
             turn()
-            stage.executor.submit(runs)
-            await stage.end_of(runs[-1].job)
+            harness.executor.submit(runs)
+            await harness.wait_finished(runs[-1].job)
             burst_over = True
-        assert turns > 10
+        assert iterations > 10
 
     asyncio.run(scenario())
 
@@ -486,9 +486,9 @@ def test_context_variables_do_not_outlive_their_job() -> None:
             return [*seen, COLOUR.get()]
 
         COLOUR.set("the opener's")
-        async with Stage(task("paint", paint), workers=1) as stage:
+        async with Harness(task("paint", paint), workers=1) as harness:
             for colour in ("red", "blue"):
-                finished = await stage.run("paint", colour=colour)
+                finished = await harness.run("paint", colour=colour)
                 assert decode(finished.outcome.result) == ["the opener's", colour]
             assert COLOUR.get() == "the opener's"
 
@@ -505,9 +505,9 @@ def test_concurrent_jobs_have_separate_context_variables() -> None:
                     return False
             return True
 
-        async with Stage(task("paint", paint), workers=4) as stage:
-            jobs = [stage.submit("paint", colour=str(number)) for number in range(8)]
-            assert all([decode((await stage.end_of(job)).outcome.result) for job in jobs])
+        async with Harness(task("paint", paint), workers=4) as harness:
+            jobs = [harness.submit("paint", colour=str(number)) for number in range(8)]
+            assert all([decode((await harness.wait_finished(job)).outcome.result) for job in jobs])
 
     asyncio.run(scenario())
 
@@ -518,13 +518,13 @@ def test_current_works_in_subtasks_but_not_outside_jobs() -> None:
             return current().job_id
 
         async def call(params: dict[str, Any]) -> None:
-            here = current()
-            assert (here.task, here.attempt, here.tries, here.node) == ("it", 3, 3, "the node")
-            assert (here.token, here.enqueued_at_ms, here.number) == ((7, 3), 5, 0)
-            assert await asyncio.create_task(name_of_current()) == here.job_id == format_job_id(JobId(1))
+            context = current()
+            assert (context.task, context.attempt, context.tries, context.node) == ("it", 3, 3, "the node")
+            assert (context.token, context.enqueued_at_ms, context.number) == ((7, 3), 5, 0)
+            assert await asyncio.create_task(name_of_current()) == context.job_id == format_job_id(JobId(1))
 
-        async with Stage(task("it", call)) as stage:
-            assert (await stage.run("it", tries=3)).disposition is Disposition.DONE
+        async with Harness(task("it", call)) as harness:
+            assert (await harness.run("it", tries=3)).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     assert current_or_none() is None
@@ -538,16 +538,16 @@ def test_job_is_named_only_while_it_occupies_the_loop() -> None:
         gate = asyncio.Event()
 
         async def call(params: dict[str, Any]) -> None:
-            seen.append(stage.executor.describe_current_job())
+            seen.append(harness.executor.describe_current_job())
             await gate.wait()
-            seen.append(stage.executor.describe_current_job())
+            seen.append(harness.executor.describe_current_job())
 
-        async with Stage(task("it", call)) as stage:
-            job = stage.submit("it")
+        async with Harness(task("it", call)) as harness:
+            job = harness.submit("it")
             await until(lambda: len(seen) == 1)
-            assert stage.executor.describe_current_job() is None
+            assert harness.executor.describe_current_job() is None
             gate.set()
-            await stage.end_of(job)
+            await harness.wait_finished(job)
             assert seen == [f"job {format_job_id(job)} (it)"] * 2
 
     asyncio.run(scenario())
@@ -563,12 +563,12 @@ async def sleep_long(params: dict[str, Any]) -> None:
 def test_job_is_cancelled_at_its_timeout() -> None:
     async def scenario() -> None:
         handler = task("long", sleep_long, timeout_ms=30, retries=1, backoff=Backoff(first_ms=100, jitter=0))
-        async with Stage(handler, workers=1) as stage:
-            began = asyncio.get_running_loop().time()
-            finished = await stage.run("long")
-            assert asyncio.get_running_loop().time() - began >= 0.03
+        async with Harness(handler, workers=1) as harness:
+            started = asyncio.get_running_loop().time()
+            finished = await harness.run("long")
+            assert asyncio.get_running_loop().time() - started >= 0.03
             assert (finished.disposition, finished.delay_ms) == (Disposition.RETRY, 100)
-            finished = await stage.run("long", tries=2)
+            finished = await harness.run("long", tries=2)
             assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.TIMED_OUT)
             assert finished.outcome.failure is not None
             assert "0.03 s" in finished.outcome.failure.message
@@ -580,10 +580,10 @@ def test_job_is_cancelled_at_its_timeout() -> None:
 def test_short_timeout_fires_while_a_longer_one_is_pending() -> None:
     async def scenario() -> None:
         handlers = [task("slow", sleep_long, timeout_ms=60_000), task("quick", sleep_long, timeout_ms=20)]
-        async with Stage(*handlers) as stage:
-            stage.submit("slow")
-            assert (await stage.run("quick")).outcome.status is Status.TIMED_OUT
-            assert (await stage.run("quick")).outcome.status is Status.TIMED_OUT
+        async with Harness(*handlers) as harness:
+            harness.submit("slow")
+            assert (await harness.run("quick")).outcome.status is Status.TIMED_OUT
+            assert (await harness.run("quick")).outcome.status is Status.TIMED_OUT
 
     asyncio.run(scenario())
 
@@ -601,15 +601,15 @@ def test_job_that_swallows_cancellation_is_cancelled_again(monkeypatch: pytest.M
             return "at last"
 
         handlers = [task("stubborn", stubborn), task("limited", stubborn, timeout_ms=10), task("next", echo)]
-        async with Stage(*handlers, workers=1) as stage:
-            assert (await stage.run("limited")).outcome.status is Status.TIMED_OUT, "a late result must be ignored"
-            job = stage.submit("stubborn")
-            await until(lambda: job in stage.started)
-            assert stage.executor.cancel(job)
-            finished = await stage.end_of(job)
+        async with Harness(*handlers, workers=1) as harness:
+            assert (await harness.run("limited")).outcome.status is Status.TIMED_OUT, "a late result must be ignored"
+            job = harness.submit("stubborn")
+            await until(lambda: job in harness.started)
+            assert harness.executor.cancel(job)
+            finished = await harness.wait_finished(job)
             assert finished.disposition is Disposition.DONE, "a cancelled job that returns has succeeded"
             assert decode(finished.outcome.result) == "at last"
-            assert (await stage.run("next")).disposition is Disposition.DONE
+            assert (await harness.run("next")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -623,33 +623,33 @@ def test_cancelled_running_job_is_not_retried() -> None:
                 raise ValueError("while cleaning up")
 
         handlers = [task("long", sleep_long, retries=5), task("bad", cleans_up_badly, retries=5), task("it", nothing)]
-        async with Stage(*handlers, workers=1) as stage:
-            for name, why in (("long", None), ("bad", "ValueError")):
-                job = stage.submit(name)
-                await until(lambda job=job: job in stage.started)  # type: ignore[misc]
-                assert stage.executor.cancel(job)
-                finished = await stage.end_of(job)
+        async with Harness(*handlers, workers=1) as harness:
+            for name, failure_kind in (("long", None), ("bad", "ValueError")):
+                job = harness.submit(name)
+                await until(lambda job=job: job in harness.started)  # type: ignore[misc]
+                assert harness.executor.cancel(job)
+                finished = await harness.wait_finished(job)
                 assert (finished.disposition, finished.outcome.status) == (Disposition.CANCELLED, Status.CANCELLED)
                 failure = finished.outcome.failure
-                assert (failure and failure.kind) == why
-            assert (await stage.run("it")).disposition is Disposition.DONE
+                assert (failure and failure.kind) == failure_kind
+            assert (await harness.run("it")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
 
 def test_cancelled_queued_job_never_starts() -> None:
     async def scenario() -> None:
-        crowd = Crowd()
-        async with Stage(task("stay", crowd.stay), workers=1) as stage:
-            first, second, third = (stage.submit("stay") for _ in range(3))
-            await until(lambda: first in stage.started)
-            assert stage.executor.cancel(second)
-            assert (await stage.end_of(second)).disposition is Disposition.CANCELLED
-            crowd.gate.set()
-            await stage.end_of(third)
-            assert stage.started == [first, third]
-            assert stage.executor.cancel(first), "cancelling a finished job must succeed"
-            assert stage.ended[first].disposition is Disposition.DONE
+        blocking = BlockingTask()
+        async with Harness(task("stay", blocking.block), workers=1) as harness:
+            first, second, third = (harness.submit("stay") for _ in range(3))
+            await until(lambda: first in harness.started)
+            assert harness.executor.cancel(second)
+            assert (await harness.wait_finished(second)).disposition is Disposition.CANCELLED
+            blocking.gate.set()
+            await harness.wait_finished(third)
+            assert harness.started == [first, third]
+            assert harness.executor.cancel(first), "cancelling a finished job must succeed"
+            assert harness.finished_jobs[first].disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -667,12 +667,12 @@ def test_job_cancelling_its_own_task_affects_no_other_job(suspends: bool) -> Non
         async def suspend(params: dict[str, Any]) -> None:
             await asyncio.sleep(0)
 
-        async with Stage(task("self", call), task("next", suspend), workers=1) as stage:
-            runs = [stage.make(name) for name in ("self", "next", "self", "next")]
-            stage.executor.submit(runs)
-            ended = [await stage.end_of(run.job) for run in runs]
-            mine = Status.FAILED if suspends else Status.SUCCEEDED
-            assert [it.outcome.status for it in ended] == [mine, Status.SUCCEEDED] * 2
+        async with Harness(task("self", call), task("next", suspend), workers=1) as harness:
+            runs = [harness.make_run(name) for name in ("self", "next", "self", "next")]
+            harness.executor.submit(runs)
+            finished_jobs = [await harness.wait_finished(run.job) for run in runs]
+            own_status = Status.FAILED if suspends else Status.SUCCEEDED
+            assert [item.outcome.status for item in finished_jobs] == [own_status, Status.SUCCEEDED] * 2
 
     asyncio.run(scenario())
 
@@ -680,16 +680,16 @@ def test_job_cancelling_its_own_task_affects_no_other_job(suspends: bool) -> Non
 @pytest.mark.parametrize("has_been_given_a_job", [False, True])
 def test_cancelling_an_idle_worker_loses_no_job(has_been_given_a_job: bool) -> None:
     async def scenario() -> None:
-        async with Stage(task("it", nothing), workers=1) as stage:
-            await stage.run("it")
-            await turns()
-            job = stage.submit("it") if has_been_given_a_job else None
+        async with Harness(task("it", nothing), workers=1) as harness:
+            await harness.run("it")
+            await run_ready_callbacks()
+            job = harness.submit("it") if has_been_given_a_job else None
             for worker in asyncio.all_tasks():
                 if worker.get_name() == "zhero-worker":
                     worker.cancel()
-            job = job or stage.submit("it")
-            assert (await stage.end_of(job)).disposition is Disposition.DONE
-            assert (await stage.run("it")).disposition is Disposition.DONE
+            job = job or harness.submit("it")
+            assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            assert (await harness.run("it")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -717,9 +717,9 @@ def test_asyncio_timeouts_and_task_groups_work_in_jobs() -> None:
                 seen.append("child")
             return seen
 
-        async with Stage(task("it", call), workers=1) as stage:
+        async with Harness(task("it", call), workers=1) as harness:
             for _ in range(3):
-                assert decode((await stage.run("it")).outcome.result) == ["timeout", "group", "child"]
+                assert decode((await harness.run("it")).outcome.result) == ["timeout", "group", "child"]
 
     asyncio.run(scenario())
 
@@ -730,14 +730,14 @@ def test_asyncio_timeouts_and_task_groups_work_in_jobs() -> None:
 def test_job_can_wait_for_another_with_one_slot() -> None:
     async def scenario() -> None:
         async def parent(params: dict[str, Any]) -> Any:
-            child = stage.submit("echo", x=1)
-            async with stage.executor.waiting():
-                assert stage.executor.capacity() == 2
-                return decode((await stage.end_of(child)).outcome.result)
+            child = harness.submit("echo", x=1)
+            async with harness.executor.waiting():
+                assert harness.executor.capacity() == 2
+                return decode((await harness.wait_finished(child)).outcome.result)
 
-        async with Stage(task("parent", parent), task("echo", echo), workers=1) as stage:
-            assert decode((await stage.run("parent")).outcome.result) == {"x": 1}
-            assert stage.executor.capacity() == 1
+        async with Harness(task("parent", parent), task("echo", echo), workers=1) as harness:
+            assert decode((await harness.run("parent")).outcome.result) == {"x": 1}
+            assert harness.executor.capacity() == 1
 
     asyncio.run(scenario())
 
@@ -745,177 +745,177 @@ def test_job_can_wait_for_another_with_one_slot() -> None:
 def test_job_can_wait_for_several_jobs_at_once() -> None:
     async def scenario() -> None:
         async def result_of(job: JobId) -> Any:
-            async with stage.executor.waiting():
-                return decode((await stage.end_of(job)).outcome.result)
+            async with harness.executor.waiting():
+                return decode((await harness.wait_finished(job)).outcome.result)
 
         async def parent(params: dict[str, Any]) -> Any:
             if not params["depth"]:
                 return 1
-            children = [stage.submit("parent", depth=params["depth"] - 1) for _ in range(3)]
+            children = [harness.submit("parent", depth=params["depth"] - 1) for _ in range(3)]
             return sum(await asyncio.gather(*(result_of(child) for child in children)))
 
-        async with Stage(task("parent", parent), workers=1) as stage:
-            assert decode((await stage.run("parent", depth=3)).outcome.result) == 27
-            assert stage.executor.capacity() == 1
+        async with Harness(task("parent", parent), workers=1) as harness:
+            assert decode((await harness.run("parent", depth=3)).outcome.result) == 27
+            assert harness.executor.capacity() == 1
 
     asyncio.run(scenario())
 
 
 def test_resuming_job_gets_a_slot_before_new_jobs() -> None:
     async def scenario() -> None:
-        crowd = Crowd()
-        over = asyncio.Event()
+        blocking = BlockingTask()
+        wait_over = asyncio.Event()
         trace: list[str] = []
 
         async def parent(params: dict[str, Any]) -> None:
-            async with stage.executor.waiting():
-                await over.wait()
+            async with harness.executor.waiting():
+                await wait_over.wait()
                 trace.append("wants to come back")
             trace.append("is back")
 
         async def other(params: dict[str, Any]) -> None:
             trace.append("other")
 
-        handlers = [task("parent", parent), task("stay", crowd.stay), task("other", other)]
-        async with Stage(*handlers, workers=1) as stage:
-            stage.submit("parent")
-            stage.submit("stay")
-            await until(lambda: crowd.inside == 1)
-            others = [stage.submit("other") for _ in range(3)]
-            over.set()
+        handlers = [task("parent", parent), task("stay", blocking.block), task("other", other)]
+        async with Harness(*handlers, workers=1) as harness:
+            harness.submit("parent")
+            harness.submit("stay")
+            await until(lambda: blocking.running_count == 1)
+            others = [harness.submit("other") for _ in range(3)]
+            wait_over.set()
             await until(lambda: len(trace) == 1)
-            crowd.gate.set()
-            await stage.end_of(others[-1])
+            blocking.gate.set()
+            await harness.wait_finished(others[-1])
             assert trace == ["wants to come back", "is back", "other", "other", "other"]
 
     asyncio.run(scenario())
 
 
 def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
-    chance = random.Random(5)
-    working = most = 0
+    rng = random.Random(5)
+    working = peak = 0
 
     async def scenario() -> None:
         async def work() -> None:
-            nonlocal working, most
+            nonlocal working, peak
             working += 1
-            most = max(most, working)
-            await asyncio.sleep(chance.random() / 1000)
+            peak = max(peak, working)
+            await asyncio.sleep(rng.random() / 1000)
             working -= 1
 
         async def call(params: dict[str, Any]) -> None:
             await work()
             for _ in range(params["waits"]):
-                async with stage.executor.waiting():
-                    await asyncio.sleep(chance.random() / 1000)
+                async with harness.executor.waiting():
+                    await asyncio.sleep(rng.random() / 1000)
                 await work()
 
-        async with Stage(task("it", call), workers=3) as stage:
-            jobs = [stage.submit("it", waits=chance.randrange(4)) for _ in range(200)]
+        async with Harness(task("it", call), workers=3) as harness:
+            jobs = [harness.submit("it", waits=rng.randrange(4)) for _ in range(200)]
             for job in jobs:
-                assert (await stage.end_of(job)).disposition is Disposition.DONE
-            assert stage.started == jobs
-            assert stage.executor.capacity() == 3
+                assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            assert harness.started == jobs
+            assert harness.executor.capacity() == 3
 
     asyncio.run(scenario())
-    assert most == 3
+    assert peak == 3
 
 
-@pytest.mark.parametrize("place", ["while it waits", "while it resumes"])
-def test_job_needs_a_slot_after_its_wait_times_out(place: str) -> None:
+@pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
+def test_job_needs_a_slot_after_its_wait_times_out(phase: str) -> None:
     async def scenario() -> None:
-        crowd = Crowd()
+        blocking = BlockingTask()
         gave_up = asyncio.Event()
-        over = asyncio.Event()
+        wait_over = asyncio.Event()
         limit = asyncio.timeout(None)
 
         async def parent(params: dict[str, Any]) -> str:
             try:
-                async with limit, stage.executor.waiting():
-                    await over.wait()
+                async with limit, harness.executor.waiting():
+                    await wait_over.wait()
             except TimeoutError:
                 gave_up.set()
-            return "gave up" if gave_up.is_set() and crowd.inside == 0 else "went on beside the other"
+            return "gave up" if gave_up.is_set() and blocking.running_count == 0 else "went on beside the other"
 
-        async with Stage(task("parent", parent), task("stay", crowd.stay), workers=1) as stage:
-            job = stage.submit("parent")
-            stage.submit("stay")
-            await until(lambda: crowd.inside == 1)
-            if place == "while it resumes":
-                over.set()
-                await turns()
+        async with Harness(task("parent", parent), task("stay", blocking.block), workers=1) as harness:
+            job = harness.submit("parent")
+            harness.submit("stay")
+            await until(lambda: blocking.running_count == 1)
+            if phase == "while it resumes":
+                wait_over.set()
+                await run_ready_callbacks()
             limit.reschedule(asyncio.get_running_loop().time())
-            await turns()
+            await run_ready_callbacks()
             assert not gave_up.is_set(), "the job must wait for a slot"
-            crowd.gate.set()
-            assert decode((await stage.end_of(job)).outcome.result) == "gave up"
+            blocking.gate.set()
+            assert decode((await harness.wait_finished(job)).outcome.result) == "gave up"
 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("place", ["while it waits", "while it resumes"])
+@pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
 @pytest.mark.parametrize("how", ["cancel", "timeout"])
-def test_waiting_job_can_be_stopped_without_a_slot(how: str, place: str) -> None:
+def test_waiting_job_can_be_stopped_without_a_slot(how: str, phase: str) -> None:
     async def scenario() -> None:
-        crowd = Crowd()
-        over = asyncio.Event()
+        blocking = BlockingTask()
+        wait_over = asyncio.Event()
 
         async def parent(params: dict[str, Any]) -> None:
-            async with stage.executor.waiting():
-                await over.wait()
+            async with harness.executor.waiting():
+                await wait_over.wait()
 
         limit_ms = 50 if how == "timeout" else None
-        handlers = [task("parent", parent, timeout_ms=limit_ms), task("stay", crowd.stay)]
-        async with Stage(*handlers, workers=1) as stage:
-            job = stage.submit("parent")
-            stage.submit("stay")
-            await until(lambda: crowd.inside == 1)
-            if place == "while it resumes":
-                over.set()
-                await turns()
+        handlers = [task("parent", parent, timeout_ms=limit_ms), task("stay", blocking.block)]
+        async with Harness(*handlers, workers=1) as harness:
+            job = harness.submit("parent")
+            harness.submit("stay")
+            await until(lambda: blocking.running_count == 1)
+            if phase == "while it resumes":
+                wait_over.set()
+                await run_ready_callbacks()
             if how == "cancel":
-                stage.executor.cancel(job)
-            finished = await stage.end_of(job)
+                harness.executor.cancel(job)
+            finished = await harness.wait_finished(job)
             assert finished.outcome.status is (Status.CANCELLED if how == "cancel" else Status.TIMED_OUT)
-            assert (crowd.inside, stage.executor.capacity()) == (1, 1)
-            crowd.gate.set()
-            await until(lambda: len(stage.ended) == 2)
+            assert (blocking.running_count, harness.executor.capacity()) == (1, 1)
+            blocking.gate.set()
+            await until(lambda: len(harness.finished_jobs) == 2)
 
     asyncio.run(scenario())
 
 
 def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
     async def scenario() -> None:
-        left: list[asyncio.Task[None]] = []
+        leftover_tasks: list[asyncio.Task[None]] = []
         gate = asyncio.Event()
-        crowd = Crowd()
+        blocking = BlockingTask()
 
         async def part() -> None:
-            async with stage.executor.waiting():
+            async with harness.executor.waiting():
                 await gate.wait()
 
         async def call(params: dict[str, Any]) -> None:
-            left.append(asyncio.create_task(part()))
+            leftover_tasks.append(asyncio.create_task(part()))
             await asyncio.sleep(0)
 
-        async with Stage(task("leaves", call), task("stay", crowd.stay), workers=1) as stage:
-            assert (await stage.run("leaves")).disposition is Disposition.DONE
-            jobs = [stage.submit("stay") for _ in range(2)]
-            await until(lambda: crowd.inside == 1)
+        async with Harness(task("leaves", call), task("stay", blocking.block), workers=1) as harness:
+            assert (await harness.run("leaves")).disposition is Disposition.DONE
+            jobs = [harness.submit("stay") for _ in range(2)]
+            await until(lambda: blocking.running_count == 1)
             gate.set()
-            await left[0]
-            crowd.gate.set()
+            await leftover_tasks[0]
+            blocking.gate.set()
             for job in jobs:
-                assert (await stage.end_of(job)).disposition is Disposition.DONE
-            assert (crowd.most, stage.executor.capacity()) == (1, 1)
+                assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            assert (blocking.peak, harness.executor.capacity()) == (1, 1)
 
     asyncio.run(scenario())
 
 
 def test_waiting_outside_a_job_does_nothing() -> None:
     async def scenario() -> None:
-        async with Stage() as stage, stage.executor.waiting():
-            assert stage.executor.capacity() == 2
+        async with Harness() as harness, harness.executor.waiting():
+            assert harness.executor.capacity() == 2
 
     asyncio.run(scenario())
 
@@ -924,26 +924,26 @@ def test_waiting_outside_a_job_does_nothing() -> None:
 
 
 def test_clear_queue_drops_queued_jobs_but_not_running_ones() -> None:
-    began: list[str] = []
+    started: list[str] = []
 
     async def work() -> None:
         has_left = asyncio.Event()
 
         async def call(params: dict[str, Any]) -> None:
-            began.append(params["who"])
+            started.append(params["who"])
             await has_left.wait()
 
-        async with Stage(task("it", call), workers=1) as stage:
-            first = stage.submit("it", who="first")
-            stage.submit("it", who="second")
-            await until(lambda: bool(began))
-            stage.executor.clear_queue()
+        async with Harness(task("it", call), workers=1) as harness:
+            first = harness.submit("it", who="first")
+            harness.submit("it", who="second")
+            await until(lambda: bool(started))
+            harness.executor.clear_queue()
             has_left.set()
-            await stage.end_of(first)
-            await turns()
+            await harness.wait_finished(first)
+            await run_ready_callbacks()
 
     asyncio.run(work())
-    assert began == ["first"]
+    assert started == ["first"]
 
 
 def test_close_cancels_running_jobs_and_starts_no_more() -> None:
@@ -957,13 +957,13 @@ def test_close_cancels_running_jobs_and_starts_no_more() -> None:
                 await asyncio.sleep(0)
                 cleaned.append("up")
 
-        async with Stage(task("it", call), workers=2) as stage:
+        async with Harness(task("it", call), workers=2) as harness:
             for _ in range(5):
-                stage.submit("it")
-            await until(lambda: len(stage.started) == 2)
-        assert (cleaned, len(stage.started)) == (["up", "up"], 2)
-        assert not stage.ended
-        assert not stage.executor.take_finished()
+                harness.submit("it")
+            await until(lambda: len(harness.started) == 2)
+        assert (cleaned, len(harness.started)) == (["up", "up"], 2)
+        assert not harness.finished_jobs
+        assert not harness.executor.take_finished()
 
     asyncio.run(scenario())
 
@@ -982,9 +982,9 @@ def test_close_force_closes_a_job_that_ignores_cancellation(
                 except ignores:
                     pass
 
-        async with Stage(task("stubborn", stubborn)) as stage:
-            job = stage.submit("stubborn")
-            await until(lambda: job in stage.started)
+        async with Harness(task("stubborn", stubborn)) as harness:
+            job = harness.submit("stubborn")
+            await until(lambda: job in harness.started)
 
     asyncio.run(scenario())
     assert any("stubborn" in record.getMessage() for record in caplog.records)
@@ -992,10 +992,10 @@ def test_close_force_closes_a_job_that_ignores_cancellation(
 
 def test_unclosed_executor_does_not_block_loop_shutdown() -> None:
     async def scenario() -> None:
-        stage = Stage(task("it", sleep_long), workers=2)
-        stage.executor.open()
-        job = stage.submit("it")
-        await until(lambda: job in stage.started)
+        harness = Harness(task("it", sleep_long), workers=2)
+        harness.executor.open()
+        job = harness.submit("it")
+        await until(lambda: job in harness.started)
 
     asyncio.run(scenario())
 
@@ -1003,9 +1003,9 @@ def test_unclosed_executor_does_not_block_loop_shutdown() -> None:
 def test_repeated_executors_leak_no_threads_or_descriptors() -> None:
     async def scenario() -> None:
         function = Handler("thread", "thread", lambda params: None, 1000, 0, Backoff(), None)
-        async with Stage(task("it", nothing), function) as stage:
-            assert (await stage.run("it")).disposition is Disposition.DONE
-            assert (await stage.run("thread")).disposition is Disposition.DONE
+        async with Harness(task("it", nothing), function) as harness:
+            assert (await harness.run("it")).disposition is Disposition.DONE
+            assert (await harness.run("thread")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     descriptors, threads = len(os.listdir("/proc/self/fd")) if Path("/proc").exists() else 0, threading.active_count()

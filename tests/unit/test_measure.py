@@ -63,11 +63,11 @@ def test_ratio_is_computed_within_each_round() -> None:
     """A machine that is four times slower in round two affects both sides, but not the ratio."""
     measure = Measure("name", "other", "us/job", subject=[10, 40, 30], baseline=[1, 4, 2])
     assert ratios(measure.subject, measure.baseline) == [10, 10, 15]
-    told = measure.as_json()
-    assert told["ratio"] == {"min": 10, "median": 10, "p99": 15, "max": 15}
-    assert told["subject"]["median"] == 30
-    assert told["baseline"]["median"] == 2
-    assert told["rounds"] == 3
+    output = measure.as_json()
+    assert output["ratio"] == {"min": 10, "median": 10, "p99": 15, "max": 15}
+    assert output["subject"]["median"] == 30
+    assert output["baseline"]["median"] == 2
+    assert output["rounds"] == 3
 
 
 def test_ratios_reject_series_of_different_lengths() -> None:
@@ -75,7 +75,7 @@ def test_ratios_reject_series_of_different_lengths() -> None:
         ratios([1, 2], [1])
 
 
-def taken_in_turn(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Measure]]:
+def record_rounds(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Measure]]:
     """Run the rounds of `plan` and return the order of the calls and the two filled columns."""
     calls: list[str] = []
     columns = [column("first", "bare", "ms"), column("second", "bare", "ms")]
@@ -93,7 +93,7 @@ def taken_in_turn(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Mea
 
 
 def test_rounds_alternate_order_and_discard_warm_up() -> None:
-    calls, (first, second) = taken_in_turn(Plan(jobs=1, repeats=3, seconds=60))
+    calls, (first, second) = record_rounds(Plan(jobs=1, repeats=3, seconds=60))
     assert calls == ["baseline", "subject"] * 2 + ["subject", "baseline"] + ["baseline", "subject"]
     assert first.subject == [4, 5, 8]
     assert second.subject == [100, 100, 100]
@@ -101,13 +101,13 @@ def test_rounds_alternate_order_and_discard_warm_up() -> None:
 
 
 def test_first_round_counts_without_warm_up() -> None:
-    calls, (first, _) = taken_in_turn(Plan(jobs=1, repeats=1, seconds=60), warm_up=False)
+    calls, (first, _) = record_rounds(Plan(jobs=1, repeats=1, seconds=60), warm_up=False)
     assert calls == ["baseline", "subject"]
     assert first.subject == [2]
 
 
 def test_minimum_rounds_run_after_time_limit() -> None:
-    _, (first, _) = taken_in_turn(Plan(jobs=1, repeats=50, seconds=0))
+    _, (first, _) = record_rounds(Plan(jobs=1, repeats=50, seconds=0))
     assert len(first.subject) == 3
 
 
@@ -129,9 +129,9 @@ async def fails() -> None:
 @pytest.mark.parametrize("counted", [9, 11])
 def test_count_mismatch_fails_the_run(counted: int, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(nothing(), report_of(right=(10, 10), runs=(10, counted)), as_json=True) == 1
-    told = capsys.readouterr()
-    assert told.err == f"wrong count: runs: {counted} instead of 10\n"
-    assert json.loads(told.out)["wrong"] == [f"runs: {counted} instead of 10"]
+    output = capsys.readouterr()
+    assert output.err == f"wrong count: runs: {counted} instead of 10\n"
+    assert json.loads(output.out)["wrong"] == [f"runs: {counted} instead of 10"]
 
 
 def test_counts_accumulate_across_rounds() -> None:
@@ -143,20 +143,20 @@ def test_counts_accumulate_across_rounds() -> None:
 
 def test_successful_run_prints_full_json_report(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(nothing(), report_of(runs=(10, 10)), as_json=True) == 0
-    told: dict[str, Any] = json.loads(capsys.readouterr().out)
-    assert told["question"] == "question"
-    assert told["options"] == {"jobs": 1}
-    assert told["counts"] == {"runs": {"expected": 10, "counted": 10}}
-    assert told["wrong"] == []
-    assert told["measures"][0]["subject_rounds"] == [10, 20, 30]
-    assert {"python", "zhero", "pyzmq", "libzmq", "msgpack", "cores", "system"} <= told["machine"].keys()
+    output: dict[str, Any] = json.loads(capsys.readouterr().out)
+    assert output["question"] == "question"
+    assert output["options"] == {"jobs": 1}
+    assert output["counts"] == {"runs": {"expected": 10, "counted": 10}}
+    assert output["wrong"] == []
+    assert output["measures"][0]["subject_rounds"] == [10, 20, 30]
+    assert {"python", "zhero", "pyzmq", "libzmq", "msgpack", "cores", "system"} <= output["machine"].keys()
 
 
 def test_benchmark_error_prints_no_report(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(fails(), report_of(runs=(10, 10)), as_json=True) == 1
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert told.err == "failed: jobs did not run\n"
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert output.err == "failed: jobs did not run\n"
 
 
 def test_table_has_one_row_per_measure() -> None:
@@ -188,9 +188,9 @@ def test_options_override_plan_defaults(argv: list[str], expected: Plan) -> None
     assert plan_from_args(make_parser("what", Plan(100, 9, 15), Plan(10, 3, 2)).parse_args(argv)) == expected
 
 
-@pytest.mark.parametrize("said", ["0", "-1", "many"])
-def test_jobs_option_must_be_a_positive_integer(said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        make_parser("what", Plan(1, 1, 1), Plan(1, 1, 1)).parse_args(["--jobs", said])
-    assert ended.value.code == 2
+@pytest.mark.parametrize("value", ["0", "-1", "many"])
+def test_jobs_option_must_be_a_positive_integer(value: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        make_parser("what", Plan(1, 1, 1), Plan(1, 1, 1)).parse_args(["--jobs", value])
+    assert exit_info.value.code == 2
     assert "--jobs" in capsys.readouterr().err

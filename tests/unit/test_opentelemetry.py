@@ -76,17 +76,17 @@ def parent_of(span: ReadableSpan) -> int:
 
 def test_immediate_job_continues_the_trace() -> None:
     spans = spans_of(lambda node: charge.enqueue(17))
-    way = ["request", "enqueue charge", "process charge", "enqueue send_receipt", "process send_receipt"]
-    ordered = [span for name in way for span in spans[name]]
-    assert len(ordered) == len(way)
+    span_names = ["request", "enqueue charge", "process charge", "enqueue send_receipt", "process send_receipt"]
+    ordered = [span for name in span_names for span in spans[name]]
+    assert len(ordered) == len(span_names)
     assert {trace_of(span) for span in ordered} == {trace_of(ordered[0])}
     assert [parent_of(span) for span in ordered[1:]] == [span.get_span_context().span_id for span in ordered[:-1]]
-    sent, ran = ordered[1], ordered[2]
-    assert (sent.kind, ran.kind) == (trace.SpanKind.PRODUCER, trace.SpanKind.CONSUMER)
-    assert [link.context.span_id for link in ran.links] == [sent.get_span_context().span_id]
-    told = {**(ran.attributes or {})}
-    assert told.pop("messaging.message.id") == (sent.attributes or {})["messaging.message.id"]
-    assert told == {
+    sent, run_span = ordered[1], ordered[2]
+    assert (sent.kind, run_span.kind) == (trace.SpanKind.PRODUCER, trace.SpanKind.CONSUMER)
+    assert [link.context.span_id for link in run_span.links] == [sent.get_span_context().span_id]
+    attributes = {**(run_span.attributes or {})}
+    assert attributes.pop("messaging.message.id") == (sent.attributes or {})["messaging.message.id"]
+    assert attributes == {
         "messaging.system": "zhero",
         "messaging.operation.type": "process",
         "messaging.operation.name": "process",
@@ -105,10 +105,10 @@ def test_immediate_job_continues_the_trace() -> None:
 def test_delayed_or_batched_job_links_to_the_trace(work: Callable[[TestNode], Awaitable[Any]]) -> None:
     spans = spans_of(work)
     (sent,) = spans["enqueue send_receipt"]
-    for ran in spans["process send_receipt"]:
-        assert ran.parent is None
-        assert trace_of(ran) != trace_of(sent)
-        assert [link.context.span_id for link in ran.links] == [sent.get_span_context().span_id]
+    for run_span in spans["process send_receipt"]:
+        assert run_span.parent is None
+        assert trace_of(run_span) != trace_of(sent)
+        assert [link.context.span_id for link in run_span.links] == [sent.get_span_context().span_id]
 
 
 def test_error_is_recorded_and_retry_links_to_the_trace() -> None:
@@ -120,15 +120,15 @@ def test_error_is_recorded_and_retry_links_to_the_trace() -> None:
 
 
 def test_discard_is_not_an_error() -> None:
-    (ran,) = spans_of(lambda node: gives_up.enqueue())["process gives_up"]
-    assert ran.status.is_ok
-    assert not ran.events
+    (run_span,) = spans_of(lambda node: gives_up.enqueue())["process gives_up"]
+    assert run_span.status.is_ok
+    assert not run_span.events
 
 
 def test_periodic_run_starts_its_own_trace() -> None:
-    rounds = spans_of(lambda node: node.stats())["process tick"]
-    assert len({trace_of(ran) for ran in rounds}) == len(rounds) == 2
-    assert {(ran.parent, len(ran.links)) for ran in rounds} == {(None, 0)}
+    runs = spans_of(lambda node: node.stats())["process tick"]
+    assert len({trace_of(run_span) for run_span in runs}) == len(runs) == 2
+    assert {(run_span.parent, len(run_span.links)) for run_span in runs} == {(None, 0)}
 
 
 @zhero.task
@@ -180,7 +180,7 @@ def test_timeout_is_an_error(task: Any) -> None:
                 await asyncio.sleep(0.01)
 
     asyncio.run(main())
-    (span,) = [it for it in exporter.get_finished_spans() if it.kind is trace.SpanKind.CONSUMER]
+    (span,) = [item for item in exporter.get_finished_spans() if item.kind is trace.SpanKind.CONSUMER]
     assert span.status.status_code is trace.StatusCode.ERROR
     assert span.attributes["error.type"].endswith(".JobTimedOut")
 
@@ -196,8 +196,8 @@ def test_metrics_count_enqueues_and_runs() -> None:
     asyncio.run(main())
     (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
     points = {metric.name: metric.data.data_points for metric in scope.metrics}
-    assert [it.value for it in points["messaging.client.sent.messages"]] == [1]
-    assert [it.value for it in points["messaging.client.consumed.messages"]] == [2]
-    assert [it.count for it in points["messaging.client.operation.duration"]] == [1]
-    runs = {it.attributes.get("error.type"): it.count for it in points["messaging.process.duration"]}
+    assert [item.value for item in points["messaging.client.sent.messages"]] == [1]
+    assert [item.value for item in points["messaging.client.consumed.messages"]] == [2]
+    assert [item.count for item in points["messaging.client.operation.duration"]] == [1]
+    runs = {item.attributes.get("error.type"): item.count for item in points["messaging.process.duration"]}
     assert runs == {"builtins.ConnectionError": 1, None: 1}

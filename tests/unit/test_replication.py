@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, T, formed
+from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.facts import Degraded, PeerDied
@@ -28,19 +28,21 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import NO_PARAMS, JobId, JobState, TaskSpec
 
 
-def followers(peer: Peer) -> list[str]:
+def backup_names(peer: Peer) -> list[str]:
     """Return the names of the members that have an in-sync replica of the peer's own shard."""
-    rows = {it.life: it.name for it in peer.cluster.peers.values()}
-    return sorted(rows[life] for life, it in peer.engine.shards.own.backups.items() if it.acked_index >= 0)
+    names = {item.incarnation: item.name for item in peer.cluster.peers.values()}
+    return sorted(
+        names[incarnation] for incarnation, item in peer.engine.shards.own.backups.items() if item.acked_index >= 0
+    )
 
 
 def backup_of(cluster: Cluster, peer: Peer) -> Peer:
-    (name,) = followers(peer)
+    (name,) = backup_names(peer)
     return cluster.peers[name]
 
 
 def test_job_is_accepted_and_started_only_after_replication() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     (job,) = a.put("t")
     assert a.answer is None
@@ -50,13 +52,13 @@ def test_job_is_accepted_and_started_only_after_replication() -> None:
     cluster.run(1)
     assert a.answer == Accepted([job])
     cluster.run(2)
-    (begun,) = cluster.runs_of([job])
-    assert begun.run.attempt == 1
+    (started,) = cluster.runs_of([job])
+    assert started.run.attempt == 1
 
 
-def lends_all(*names: str, **given: Any) -> tuple[Cluster, Peer, Peer]:
+def cluster_with_slotless_primary(*names: str, **options: Any) -> tuple[Cluster, Peer, Peer]:
     """Form a cluster whose first node has no slots, and return the cluster and its first two nodes."""
-    cluster = formed(*names, **given)
+    cluster = form_cluster(*names, **options)
     a, b, *_ = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
@@ -64,10 +66,10 @@ def lends_all(*names: str, **given: Any) -> tuple[Cluster, Peer, Peer]:
 
 
 def test_backup_starts_jobs_as_soon_as_it_has_them() -> None:
-    cluster, a, _ = lends_all("a", "b")
+    cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("t", 3)
     cluster.run(1)
-    assert cluster.shares(jobs) == {"b": 3}
+    assert cluster.runs_by_peer(jobs) == {"b": 3}
     assert a.answer is None  # the ack has not arrived yet
     cluster.run(1)
     assert a.answer == Accepted(jobs)
@@ -75,47 +77,47 @@ def test_backup_starts_jobs_as_soon_as_it_has_them() -> None:
 
 def test_reports_from_one_loop_iteration_are_replicated_together() -> None:
     """Otherwise a busy primary would send one frame, and receive one ack, for every report."""
-    cluster, a, _ = lends_all("a", "b", "c", "d", "e", slots=1)
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", "d", "e", slots=1)
     jobs = a.put("t", 4)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 4)
-    assert len({it.at_ms for it in cluster.runs_of(jobs)}) <= 2  # the backup starts its job earlier than the others
+    assert len({item.at_ms for item in cluster.runs_of(jobs)}) <= 2  # the backup starts its job earlier than the others
     cluster.run(10)
-    told = [it.entries for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries)]
-    ends = [sum(isinstance(it, Done) and it.jobs[0] in jobs for it in entries) for entries in told]
+    batches = [item.entries for item in cluster.sent(AppendEntries) if isinstance(item, AppendEntries)]
+    ends = [sum(isinstance(item, Done) and item.jobs[0] in jobs for item in entries) for entries in batches]
     assert sum(ends) == 4
     assert max(ends) >= 3
 
 
 def test_backup_finishes_jobs_if_primary_dies_after_first_frame() -> None:
-    cluster, a, b = lends_all("a", "b", works_ms=500)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", run_duration_ms=500)
     jobs = a.put("t", 6)
     cluster.run(1)
     cluster.kill("a")
     assert b.outcomes(jobs) == {"succeeded": 6}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
-@pytest.mark.parametrize("given", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
-def test_early_start_requires_that_only_the_workers_replica_is_missing(given: dict[str, Any]) -> None:
-    cluster, a, _ = lends_all("a", "b", **given)
+@pytest.mark.parametrize("options", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
+def test_early_start_requires_that_only_the_workers_replica_is_missing(options: dict[str, Any]) -> None:
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", **options)
     jobs = a.put("t")
     cluster.run(1)
-    has_none = "limits" in given and given["limits"].backups == 0
-    assert bool(cluster.runs_of(jobs)) is has_none
+    has_no_backups = "limits" in options and options["limits"].backups == 0
+    assert bool(cluster.runs_of(jobs)) is has_no_backups
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
 def test_early_assignment_does_not_overtake_queued_jobs() -> None:
-    cluster, a, _ = lends_all("a", "b")
+    cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("t", 4) + a.put("t", 6)  # more jobs than slots
     cluster.run(3)
     jobs += a.put("t")
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 11)
-    assert [it.run.job for it in cluster.runs_of(jobs)] == jobs
+    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
 
 
 def test_at_most_once_job_is_not_assigned_early() -> None:
-    cluster, a, _ = lends_all("a", "b")
+    cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("once")
     cluster.run(2)
     assert not cluster.runs_of(jobs)
@@ -123,28 +125,28 @@ def test_at_most_once_job_is_not_assigned_early() -> None:
 
 
 def test_early_assignment_respects_priority() -> None:
-    cluster, a, _ = lends_all("a", "b", slots=1, specs=(TaskSpec("high", priority=5),))
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", slots=1, specs=(TaskSpec("high", priority=5),))
     jobs = [cluster.new_id() for _ in range(2)]
     calls = [Enqueue(task, [(job, NO_PARAMS)]) for task, job in zip(("t", "high"), jobs, strict=True)]
-    a.do_in_one_turn([partial(a.engine.call, 10_000 + n, call, more=True) for n, call in enumerate(calls)])
+    a.do_batch([partial(a.engine.call, 10_000 + n, call, more=True) for n, call in enumerate(calls)])
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 2)
-    assert [it.run.job for it in cluster.runs_of(jobs)] == jobs[::-1]
+    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs[::-1]
 
 
 def test_result_from_the_backup_is_returned_early_and_survives_failover() -> None:
-    cluster, a, b = lends_all("a", "b")
+    cluster, a, b = cluster_with_slotless_primary("a", "b")
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))
-    cluster.until(lambda: bool(cluster.said(RunsFinished)), 100)
+    cluster.until(lambda: bool(cluster.sent(RunsFinished)), 100)
     cluster.run(1)
-    assert isinstance(told := a.replies[ref], JobResult)
+    assert isinstance(result := a.replies[ref], JobResult)
     cluster.kill("a")
-    assert b.hear(AwaitResult(job)) == told
-    assert not cluster.repeats([job])
+    assert b.ask_and_wait(AwaitResult(job)) == result
+    assert not cluster.repeated_jobs([job])
 
 
 def test_no_job_starts_while_the_only_backup_is_frozen() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     b.stopped = True
     jobs = a.put("t", 3)
@@ -158,9 +160,9 @@ def test_no_job_starts_while_the_only_backup_is_frozen() -> None:
 
 
 def test_job_still_runs_after_accept_timeout() -> None:
-    cluster = formed("a", "b", limits=Limits(accept_timeout_ms=1_000))
+    cluster = form_cluster("a", "b", limits=Limits(accept_timeout_ms=1_000))
     a, b = cluster.peers.values()
-    b.age_from_ms = cluster.now_ms  # block its event loop, so that it is lagging but not dead
+    b.blocked_since_ms = cluster.now_ms  # block its event loop, so that it is lagging but not dead
     (job,) = a.put("t")
     cluster.run(999)
     assert a.answer is None
@@ -169,49 +171,49 @@ def test_job_still_runs_after_accept_timeout() -> None:
     assert not cluster.runs_of([job])
     cluster.run(10_000)
     assert not cluster.runs_of([job])
-    assert not a.told(PeerDied)
-    b.age_from_ms = None
+    assert not a.events_of(PeerDied)
+    b.blocked_since_ms = None
     cluster.run(1_000)
     assert len(cluster.runs_of([job])) == 1
     assert a.outcomes([job]) == {"succeeded": 1}
 
 
 def test_slow_backup_is_replaced() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     slow = backup_of(cluster, a)
-    slow.age_from_ms = cluster.now_ms
+    slow.blocked_since_ms = cluster.now_ms
     jobs = a.put("t", 5)
     cluster.until(lambda: isinstance(a.answer, Accepted), 3_000)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 5, 1_000)
-    assert slow.name not in cluster.shares(jobs)
+    assert slow.name not in cluster.runs_by_peer(jobs)
     cluster.run(3_000)
-    assert followers(a) != [slow.name]
-    slow.age_from_ms = None
+    assert backup_names(a) != [slow.name]
+    slow.blocked_since_ms = None
     cluster.run(3_000)
-    assert len(followers(a)) == 1  # the surplus backup was removed
+    assert len(backup_names(a)) == 1  # the surplus backup was removed
 
 
 def test_leaving_member_does_not_replace_a_slow_backup() -> None:
-    cluster = formed("a", "b", "c", works_ms=20_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20_000)
     a = cluster.peers["a"]
     leaver = backup_of(cluster, a)
     (slow,) = set(cluster.peers.values()) - {a, leaver}
     a.put("t", 12)
     cluster.run(100)
     leaver.ask(Leave(60_000))  # the member stays until its jobs finish
-    cluster.until(lambda: followers(a) == [slow.name], 5_000)
-    offered = len(cluster.said(StartReplica))
-    slow.age_from_ms = cluster.now_ms
+    cluster.until(lambda: backup_names(a) == [slow.name], 5_000)
+    offered = len(cluster.sent(StartReplica))
+    slow.blocked_since_ms = cluster.now_ms
     for _ in range(30):
         a.put("t")
         cluster.run(100)
     assert leaver.running
-    assert len(cluster.said(StartReplica)) == offered
+    assert len(cluster.sent(StartReplica)) == offered
 
 
 def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     victim = backup_of(cluster, a)
     victim.do(partial(victim.engine.set_capacity, 0))  # jobs that ran on the victim would be repeated
@@ -224,17 +226,17 @@ def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
             cluster.kill(victim.name)
         cluster.until(lambda new=new: a.answer == Accepted(new), 990)
     assert a.outcomes(jobs) == {"succeeded": 180}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_dead_backup_is_replaced() -> None:
-    cluster = formed("a", "b", "c", works_ms=2_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=2_000)
     a = cluster.peers["a"]
     first = backup_of(cluster, a)
     jobs = a.put("t", 40)
     cluster.run(100)
     cluster.kill(first.name)
-    cluster.until(lambda: followers(a) not in ([], [first.name]), 5_000)
+    cluster.until(lambda: backup_names(a) not in ([], [first.name]), 5_000)
     second = backup_of(cluster, a)
     assert second is not first
     cluster.run(500)
@@ -244,16 +246,16 @@ def test_dead_backup_is_replaced() -> None:
 
 
 def test_new_member_moves_no_replica_and_stalls_no_job() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
-    before = followers(a)
+    before = backup_names(a)
     cluster.start("d", "a", slots=0).define(T)
     jobs = a.put("t", 20)
     cluster.run(50)
     assert isinstance(a.answer, Accepted)
     cluster.run(3_000)
     assert len(cluster.runs_of(jobs)) == 20
-    assert followers(a) == before
+    assert backup_names(a) == before
 
 
 def test_single_node_replicates_to_first_member_that_joins() -> None:
@@ -266,27 +268,27 @@ def test_single_node_replicates_to_first_member_that_joins() -> None:
     b = cluster.start("b", "a", slots=0)
     b.define(T)
     cluster.run(6_000)
-    assert followers(a) == ["b"]
+    assert backup_names(a) == ["b"]
     cluster.kill("a")
-    b.works_ms = 5
+    b.run_duration_ms = 5
     b.do(partial(b.engine.set_capacity, 4))
     cluster.run(10_000)
     assert b.outcomes(jobs) == {"succeeded": 30}
 
 
 def test_zero_backups_accepts_jobs_immediately() -> None:
-    cluster = formed("a", "b", "c", limits=Limits(backups=0))
+    cluster = form_cluster("a", "b", "c", limits=Limits(backups=0))
     a = cluster.peers["a"]
     (job,) = a.put("t")
     assert a.answer == Accepted([job])
     cluster.run(5)
     assert len(cluster.runs_of([job])) == 1
-    assert not cluster.said(AppendEntries)
+    assert not cluster.sent(AppendEntries)
 
 
 def test_task_can_override_the_number_of_backups() -> None:
-    careless, careful = TaskSpec("careless", backups=0), TaskSpec("careful", backups=2)
-    cluster = formed("a", "b", "c", "d", specs=(careless, careful))
+    unreplicated, two_backups = TaskSpec("careless", backups=0), TaskSpec("careful", backups=2)
+    cluster = form_cluster("a", "b", "c", "d", specs=(unreplicated, two_backups))
     a = cluster.peers["a"]
     a.put("careless")
     assert isinstance(a.answer, Accepted)
@@ -294,45 +296,47 @@ def test_task_can_override_the_number_of_backups() -> None:
     cluster.run(1)
     assert not cluster.runs_of([job])
     cluster.until(lambda: isinstance(a.answer, Accepted), 1_000)
-    assert len(followers(a)) == 2
+    assert len(backup_names(a)) == 2
     assert len(cluster.runs_of([job])) <= 1
 
 
 def test_two_backups_survive_the_death_of_any_two() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=300, limits=Limits(backups=2))
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300, limits=Limits(backups=2))
     a = cluster.peers["a"]
-    assert len(followers(a)) == 2
+    assert len(backup_names(a)) == 2
     jobs = a.put("t", 100)
     cluster.until(lambda: isinstance(a.answer, Accepted))
-    dead = ["a", followers(a)[0]]
+    dead = ["a", backup_names(a)[0]]
     for name in dead:
         cluster.kill(name)
-    (one, _) = (peer for peer in cluster.peers.values() if peer.running)
+    (survivor, _) = (peer for peer in cluster.peers.values() if peer.running)
     cluster.run(20_000)
-    assert one.outcomes(jobs) == {"succeeded": 100}
+    assert survivor.outcomes(jobs) == {"succeeded": 100}
 
 
 def test_enqueue_waits_for_both_of_two_backups() -> None:
-    cluster = formed("a", "b", "c", limits=Limits(backups=2))
+    cluster = form_cluster("a", "b", "c", limits=Limits(backups=2))
     a, b, _ = cluster.peers.values()
-    b.age_from_ms = cluster.now_ms
+    b.blocked_since_ms = cluster.now_ms
     (job,) = a.put("t")
     cluster.run(3_000)
     assert a.answer is None
     assert not cluster.runs_of([job])
-    b.age_from_ms = None
+    b.blocked_since_ms = None
     cluster.run(500)
     assert a.answer == Accepted([job])
 
 
 def test_batch_is_replicated_atomically() -> None:
     """A large batch takes several entries. A backup that has only the first one has none of its jobs."""
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     jobs = [cluster.new_id() for _ in range(60)]
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
-    at_ms, frame = next(it for it in b.inbox if any(isinstance(said, AppendEntries) for said in it[1].reliable))
-    first = next(said for said in frame.reliable if isinstance(said, AppendEntries))
+    at_ms, frame = next(
+        item for item in b.inbox if any(isinstance(message, AppendEntries) for message in item[1].reliable)
+    )
+    first = next(message for message in frame.reliable if isinstance(message, AppendEntries))
     assert all(isinstance(entry, Put) and entry.more for entry in first.entries[:1])
     b.inbox.clear()  # the other entries are lost with the primary
     b.inbox.append((at_ms, replace(frame, reliable=[replace(first, entries=first.entries[:1])])))
@@ -343,15 +347,15 @@ def test_batch_is_replicated_atomically() -> None:
 
 
 def test_batch_starts_once_it_is_fully_replicated() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, _ = cluster.peers.values()
     jobs = [cluster.new_id() for _ in range(300)]
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
     cluster.until(lambda: isinstance(a.answer, Accepted))
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300)
-    last = max(it.last_index for it in cluster.said(ReplicaAck) if isinstance(it, ReplicaAck))
+    last = max(item.last_index for item in cluster.sent(ReplicaAck) if isinstance(item, ReplicaAck))
     assert last >= 3
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_large_shard_is_replicated_in_chunks() -> None:
@@ -363,31 +367,31 @@ def test_large_shard_is_replicated_in_chunks() -> None:
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
     cluster.start("b", "a", slots=0)
     cluster.run(5_000)
-    assert len(cluster.said(SnapshotChunk)) > 5
-    assert followers(a) == ["b"]
+    assert len(cluster.sent(SnapshotChunk)) > 5
+    assert backup_names(a) == ["b"]
 
 
 def test_lasting_under_replication_is_reported() -> None:
-    cluster = formed("a", "b", works_ms=None)
+    cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
     a.put("t", 7)
     cluster.run(1_000)
-    assert not a.told(Degraded)
+    assert not a.events_of(Degraded)
     cluster.kill(b.name)
     cluster.run(20_000)
-    assert not a.told(Degraded)
+    assert not a.events_of(Degraded)
     cluster.run(20_000)
-    assert [fact.jobs for fact in a.told(Degraded)] == [7]
-    status = a.hear(GetStatus())
+    assert [event.jobs for event in a.events_of(Degraded)] == [7]
+    status = a.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
-    assert [it.degraded for it in status.members] == [7]
+    assert [item.degraded for item in status.members] == [7]
     cluster.start("c", "a", slots=0)
     cluster.run(6_000)
-    assert [fact.jobs for fact in a.told(Degraded)] == [7, 0]
+    assert [event.jobs for event in a.events_of(Degraded)] == [7, 0]
 
 
 def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     b.do(partial(b.engine.set_capacity, 0))
     cluster.run(1_000)
@@ -401,7 +405,7 @@ def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
 
 
 def test_jobs_in_every_state_survive_failover() -> None:
-    cluster = formed("a", "b", works_ms=None)
+    cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 2))
     b.do(partial(b.engine.set_capacity, 0))
@@ -411,35 +415,37 @@ def test_jobs_in_every_state_survive_failover() -> None:
     cluster.run(1_000)
     cluster.kill("a")
     cluster.run(5_000)
-    kept = {log.name: log.shard for log in b.engine.shards}
-    states = {job: [it.state(job) for it in kept.values() if job in it] for job in [*jobs, JobId(5)]}
+    shards = {log.name: log.shard for log in b.engine.shards}
+    states = {job: [item.state(job) for item in shards.values() if job in item] for job in [*jobs, JobId(5)]}
     assert all(len(found) == 1 for job, found in states.items() if job != jobs[-1]), states
     assert [states[job] for job in jobs[5:7]] == [[JobState.DELAYED]] * 2
-    assert JobId(5) in kept["delayed"].keyed
+    assert JobId(5) in shards["delayed"].keyed
 
 
 # --- full backups -----------------------------------------------------------------------------------------------------
 
 
 def test_nearly_full_backup_is_replaced() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=None, limits=Limits(jobs_max=100))  # enough members for every replica
+    cluster = form_cluster(
+        "a", "b", "c", "d", run_duration_ms=None, limits=Limits(jobs_max=100)
+    )  # enough members for every replica
     a = cluster.peers["a"]
     a.put("t", 10)
     cluster.run(1_000)
-    (before,) = followers(a)
+    (before,) = backup_names(a)
     full = cluster.peers[before]
     full.put("t", 88)
     cluster.run(3_000)
-    (after,) = followers(a)
+    (after,) = backup_names(a)
     assert after != before
     a.put("t", 10)
     cluster.run(1_000)
     assert isinstance(a.answer, Accepted)
-    assert not any(isinstance(it, Refused) for it in full.replies.values())
+    assert not any(isinstance(item, Refused) for item in full.replies.values())
 
 
 def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
-    cluster = formed("a", "b", works_ms=None, limits=Limits(jobs_max=100))
+    cluster = form_cluster("a", "b", run_duration_ms=None, limits=Limits(jobs_max=100))
     a, b = cluster.peers.values()
     jobs = b.put("t", 60)
     cluster.run(1_000)
@@ -447,8 +453,8 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     cluster.run(1_000)
     assert isinstance(a.answer, Accepted)  # the primary itself is below its limits
     a.put("t")
-    why = "the backup b is more than 95 % full and no other member can replace it"
-    assert a.answer == Refused(Refusal.QUEUE_FULL, f"{why} (max_jobs, max_bytes, or its journal disk)")
+    reason = "the backup b is more than 95 % full and no other member can replace it"
+    assert a.answer == Refused(Refusal.QUEUE_FULL, f"{reason} (max_jobs, max_bytes, or its journal disk)")
     for job in jobs[:20]:
         b.ask(CancelJob(job))
     cluster.run(1_000)
@@ -459,9 +465,9 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
 
 def test_job_limits_never_reject_existing_jobs() -> None:
     """Replicas, retries, scheduled runs and takeovers may exceed the limits."""
-    cluster = formed("a", "b", works_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
+    cluster = form_cluster("a", "b", run_duration_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():
-        peer.works_ms = None
+        peer.run_duration_ms = None
         peer.do(partial(peer.engine.set_capacity, 0))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 48)]
     cluster.run(3_000)
@@ -472,15 +478,15 @@ def test_job_limits_never_reject_existing_jobs() -> None:
     assert b.engine.shards.delayed is not None
     b.put("t")
     assert isinstance(b.answer, Refused)
-    b.works_ms = 5
+    b.run_duration_ms = 5
     b.do(partial(b.engine.set_capacity, 4))
     cluster.run(8_000)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    assert any(it.run.header.task == "tick" for it in cluster.begun)
+    assert {item.run.job for item in cluster.runs_of(jobs)} == set(jobs)
+    assert any(item.run.header.task == "tick" for item in cluster.started_runs)
 
 
 def test_backup_can_be_full_by_bytes() -> None:
-    cluster = formed("a", "b", works_ms=None, limits=Limits(jobs_max_bytes=10_000))
+    cluster = form_cluster("a", "b", run_duration_ms=None, limits=Limits(jobs_max_bytes=10_000))
     a, b = cluster.peers.values()
     b.put("t", 6, params=b"x" * 1_000)
     cluster.run(1_000)
@@ -492,26 +498,26 @@ def test_backup_can_be_full_by_bytes() -> None:
 
 @pytest.mark.parametrize("kind", ["delayed", "own"])
 def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
-    cluster = formed("a", works_ms=20, limits=Limits(at_once_count=5, chunk_bytes=100))
+    cluster = form_cluster("a", run_duration_ms=20, limits=Limits(at_once_count=5, chunk_bytes=100))
     a = cluster.peers["a"]
     delay_ms = 15_000 if kind == "delayed" else 0
     jobs = a.put("t", 500, delay_ms=delay_ms)
     b = cluster.start("b", "a", slots=0)
-    b.works_ms = 5
+    b.run_duration_ms = 5
     b.define(T)
-    cluster.until(lambda: bool(cluster.said(SnapshotChunk)))
+    cluster.until(lambda: bool(cluster.sent(SnapshotChunk)))
     new: list[JobId] = []
-    followers_of = [log.backups for log in a.engine.shards]
-    while any(b.life not in it or it[b.life].acked_index < 0 for it in followers_of):
+    backups_by_shard = [log.backups for log in a.engine.shards]
+    while any(b.incarnation not in item or item[b.incarnation].acked_index < 0 for item in backups_by_shard):
         new += a.put("t", 2, delay_ms=delay_ms)  # accepted once the replica is in sync
         a.ask(CancelJob(jobs.pop()))
         cluster.run(2)
-    assert len(cluster.said(SnapshotChunk)) > 30
+    assert len(cluster.sent(SnapshotChunk)) > 30
     assert len(new) > 20
     cluster.run(100)
     b.do(partial(b.engine.set_capacity, 4))
     cluster.kill("a")
     cluster.run(40_000)
-    assert {it.run.job for it in cluster.runs_of(jobs + new)} == {*jobs, *new}
-    assert len(cluster.repeats(jobs + new)) <= 4  # only the jobs that were running on "a"
+    assert {item.run.job for item in cluster.runs_of(jobs + new)} == {*jobs, *new}
+    assert len(cluster.repeated_jobs(jobs + new)) <= 4  # only the jobs that were running on "a"
     assert not b.engine.shards.jobs_count

@@ -28,28 +28,30 @@ SPANS: dict[str, dict[str, Any]] = {}
 RELEASE = threading.Event()
 
 
-class Kept(Transport):
+class RecordingTransport(Transport):
     def capture_envelope(self, envelope: Any) -> None:
         EVENTS.extend(item.payload.json for item in envelope.items if item.type == "event")
         for item in envelope.items:
             if item.type == "check_in":
                 CHECK_INS.append(item.payload.json)
             elif item.type == "transaction":  # version 2
-                SPANS.update({it["op"]: {**it["data"], "trace": it["trace_id"]} for it in item.payload.json["spans"]})
+                SPANS.update(
+                    {item["op"]: {**item["data"], "trace": item["trace_id"]} for item in item.payload.json["spans"]}
+                )
             elif item.type == "span":
                 for span in item.payload.json["items"]:
-                    data = {key: it["value"] for key, it in span["attributes"].items()}
+                    data = {key: item["value"] for key, item in span["attributes"].items()}
                     SPANS[data.get("sentry.op")] = {**data, "trace": span["trace_id"]}
 
 
 @pytest.fixture(autouse=True)
 def client() -> Iterator[None]:
-    for kept in (EVENTS, CHECK_INS, SPANS, RELEASE):
-        kept.clear()
+    for collected in (EVENTS, CHECK_INS, SPANS, RELEASE):
+        collected.clear()
     logs = LoggingIntegration(event_level=logging.ERROR)
     sentry_sdk.init(
         dsn="http://key@127.0.0.1/1",
-        transport=Kept,
+        transport=RecordingTransport,
         integrations=[logs],
         traces_sample_rate=1.0,
         attach_stacktrace=True,
@@ -86,7 +88,7 @@ def test_error_is_reported_once_with_its_job_and_trace() -> None:
         assert event["tags"] == {"zhero.task": "charge", "zhero.job_id": job, "zhero.attempt": "1"}
         assert event["transaction"] == "charge"
         assert event["contexts"]["trace"]["trace_id"] == f"{order:032x}"
-        assert [it["message"] for it in event["breadcrumbs"]["values"]] == [f"charges {order}"]
+        assert [item["message"] for item in event["breadcrumbs"]["values"]] == [f"charges {order}"]
 
 
 def test_discard_is_not_an_error() -> None:
@@ -213,8 +215,8 @@ def test_periodic_run_checks_in(task: Any, status: str, config: dict[str, Any], 
             await node.advance(301)
 
     asyncio.run(main())
-    assert not any(it.get("threads") for it in CHECK_INS)
-    seen = [(it["monitor_slug"], it["status"], it["monitor_config"]) for it in CHECK_INS[:2]]
+    assert not any(item.get("threads") for item in CHECK_INS)
+    seen = [(item["monitor_slug"], item["status"], item["monitor_config"]) for item in CHECK_INS[:2]]
     assert seen == ([(task.name, "in_progress", config), (task.name, status, config)] if monitors else [])
 
 
@@ -233,7 +235,7 @@ def test_runtime_schedule_checks_in_under_its_own_name(monitors: bool) -> None:
 
     asyncio.run(main())
     config = {"schedule": {"type": "interval", "value": 5, "unit": "minute"}}
-    seen = [(it["monitor_slug"], it["status"], it["monitor_config"]) for it in CHECK_INS]
+    seen = [(item["monitor_slug"], item["status"], item["monitor_config"]) for item in CHECK_INS]
     assert seen == ([("sync-acme", "in_progress", config), ("sync-acme", "ok", config)] if monitors else [])
 
 
@@ -247,7 +249,7 @@ def test_schedules_with_names_that_sentry_rejects_get_separate_monitors() -> Non
             await node.advance(301)
 
     asyncio.run(main())
-    slugs = {it["monitor_slug"] for it in CHECK_INS}
+    slugs = {item["monitor_slug"] for item in CHECK_INS}
     assert len(slugs) == len(names)
     assert all(slug.isascii() and 0 < len(slug) <= 50 for slug in slugs)
 

@@ -25,7 +25,7 @@ from zhero.core.schema.messages import Frame, Message, Rejected
 from zhero.core.schema.requests import ClientRequest, Hello, StopTask
 from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import BindFailed
-from zhero.runtime.network import heartbeats as beats
+from zhero.runtime.network import heartbeats as heartbeat_endpoint
 from zhero.runtime.network.connection import ClientConnection
 from zhero.runtime.network.peers import TEMPORARY_CONNECTIONS_MAX_COUNT
 from zhero.runtime.network.sockets import MESSAGE_MAX_BYTES, new_context
@@ -33,57 +33,59 @@ from zhero.runtime.network.transport import Transport
 
 CLUSTER = "transport-test"
 TAG = wire.cluster_tag(CLUSTER)
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 ESTABLISHED = "01"
 """The code for an established connection in `/proc/net/tcp`."""
 ANY_PORT = "tcp://127.0.0.1:0"
-BEAT = Heartbeat(number=1, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=6)
+HEARTBEAT = Heartbeat(number=1, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=6)
 
 
-def life(number: int, boot: int = 1) -> Incarnation:
+def incarnation(number: int, boot: int = 1) -> Incarnation:
     return Incarnation(NodeId(number.to_bytes(16)), boot, 0)
 
 
 async def until(condition: Callable[[], Any]) -> None:
     """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.005)
 
 
-class Place:
+class Endpoint:
     """A transport with its publisher, and the frames and events that it has received."""
 
     def __init__(self, number: int, cluster: str = CLUSTER, keyring: Keyring = PLAIN) -> None:
-        self.life = life(number)
-        self.heard: list[Frame] = []
+        self.incarnation = incarnation(number)
+        self.received: list[Frame] = []
         self.lost: list[Incarnation] = []
         self.rejections: list[tuple[str, str]] = []
         self.transport = Transport(
             cluster,
-            lambda frame, more: self.heard.append(frame),
+            lambda frame, more: self.received.append(frame),
             rng=Random(number),
             on_lost=self.lost.append,
-            on_rejected=lambda endpoint, why: self.rejections.append((endpoint, why)),
+            on_rejected=lambda endpoint, reason: self.rejections.append((endpoint, reason)),
             keyring=keyring,
         )
-        self.inbox = self.transport.open(ANY_PORT, self.life)
+        self.inbox = self.transport.open(ANY_PORT, self.incarnation)
         self.publisher = self.transport.create_publisher(ANY_PORT)
         self.transport.listen()
 
     @property
     def member(self) -> MemberInfo:
-        return MemberInfo(self.life, f"place {self.life.boot}", self.inbox, 1, "0", self.publisher.endpoint)
+        return MemberInfo(
+            self.incarnation, f"place {self.incarnation.boot}", self.inbox, 1, "0", self.publisher.endpoint
+        )
 
     @property
     def dropped(self) -> dict[str, int]:
         return dict(self.transport.dropped)
 
     def frame(self, to: Incarnation | None, *messages: Message) -> Frame:
-        return Frame(self.life, to, list(messages))
+        return Frame(self.incarnation, to, list(messages))
 
     def messages(self) -> list[Message]:
-        return [message for frame in self.heard for message in frame.messages]
+        return [message for frame in self.received for message in frame.messages]
 
     def connections(self) -> int:
         """Count the established connections to the inbox."""
@@ -98,7 +100,7 @@ class Place:
         self.transport.term()
 
 
-class Raw:
+class RawSocket:
     """A plain ZeroMQ socket for sending arbitrary bytes and reading replies."""
 
     def __init__(self, kind: int) -> None:
@@ -106,7 +108,7 @@ class Raw:
         self.socket = self._context.socket(kind)
         self.socket.setsockopt(zmq.LINGER, 0)
 
-    async def hear(self) -> bytes:
+    async def receive(self) -> bytes:
         await until(lambda: self.socket.poll(0))
         return self.socket.recv()
 
@@ -118,20 +120,20 @@ class Raw:
 def run(main: Callable[[Callable[[Any], Any]], Coroutine[Any, Any, None]]) -> None:
     """Run a test on an event loop. Objects that it passes to `keep` are closed afterwards, newest first."""
 
-    async def whole() -> None:
-        kept: list[Any] = []
+    async def run_and_close() -> None:
+        resources: list[Any] = []
 
-        def keep(made: Any) -> Any:
-            kept.append(made)
-            return made
+        def keep(resource: Any) -> Any:
+            resources.append(resource)
+            return resource
 
         try:
             await main(keep)
         finally:
-            for made in reversed(kept):
-                made.close()
+            for resource in reversed(resources):
+                resource.close()
 
-    asyncio.run(whole())
+    asyncio.run(run_and_close())
 
 
 # --- frames -------------------------------------------------------------------------------------------------------
@@ -139,13 +141,13 @@ def run(main: Callable[[Callable[[Any], Any]], Coroutine[Any, Any, None]]) -> No
 
 def test_frames_between_members_arrive_in_order() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
         two.transport.connect(one.member)
         for ref in range(500):
-            one.transport.send(two.life, one.frame(two.life, Ping(ref)))
-            two.transport.send(one.life, two.frame(one.life, Pong(ref)))
-        await until(lambda: len(one.heard) == len(two.heard) == 500)
+            one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(ref)))
+            two.transport.send(one.incarnation, two.frame(one.incarnation, Pong(ref)))
+        await until(lambda: len(one.received) == len(two.received) == 500)
         assert two.messages() == [Ping(ref) for ref in range(500)]
         assert one.messages() == [Pong(ref) for ref in range(500)]
         assert one.dropped == two.dropped == {}
@@ -155,24 +157,24 @@ def test_frames_between_members_arrive_in_order() -> None:
 
 def test_frame_arrives_with_all_fields_unchanged() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
-        said = Frame(one.life, two.life, [Ping(1)], [Ping(2), Ping(3)], 17, 5)
-        one.transport.send(two.life, said)
-        for_another = Frame(one.life, life(99), [Ping(4)])
-        one.transport.send(two.life, for_another)
-        await until(lambda: len(two.heard) == 2)
-        assert two.heard == [said, for_another]
+        sent = Frame(one.incarnation, two.incarnation, [Ping(1)], [Ping(2), Ping(3)], 17, 5)
+        one.transport.send(two.incarnation, sent)
+        for_another = Frame(one.incarnation, incarnation(99), [Ping(4)])
+        one.transport.send(two.incarnation, for_another)
+        await until(lambda: len(two.received) == 2)
+        assert two.received == [sent, for_another]
 
     run(main)
 
 
 def test_send_to_endpoint_reaches_unknown_node() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         for ref in range(3):
             one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(ref)))
-        await until(lambda: len(two.heard) == 3)
+        await until(lambda: len(two.received) == 3)
         assert two.messages() == [Ping(0), Ping(1), Ping(2)]
 
     run(main)
@@ -181,16 +183,16 @@ def test_send_to_endpoint_reaches_unknown_node() -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/net/tcp")
 def test_temporary_connection_is_reused_for_new_member() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(0)))
-        await until(lambda: two.heard)
+        await until(lambda: two.received)
         assert two.connections() == 1
         one.transport.connect(replace(two.member, heartbeat_endpoint=""))
-        one.transport.send(two.life, one.frame(two.life, Ping(1)))
-        await until(lambda: len(two.heard) == 2)
+        one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(1)))
+        await until(lambda: len(two.received) == 2)
         assert two.connections() == 1
         one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(2)))
-        await until(lambda: len(two.heard) == 3)
+        await until(lambda: len(two.received) == 3)
         assert two.connections() == 2
 
     run(main)
@@ -198,7 +200,7 @@ def test_temporary_connection_is_reused_for_new_member() -> None:
 
 def test_number_of_temporary_connections_is_limited() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one = keep(Place(1))
+        one = keep(Endpoint(1))
         before = len(os.listdir("/proc/self/fd"))
         for port in range(20_000, 20_000 + TEMPORARY_CONNECTIONS_MAX_COUNT + 100):
             one.transport.send_to_endpoint(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
@@ -210,13 +212,13 @@ def test_number_of_temporary_connections_is_limited() -> None:
 
 def test_reply_reaches_client_and_unknown_receiver_is_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, client = keep(Place(1)), keep(Raw(zmq.DEALER))
+        one, client = keep(Endpoint(1)), keep(RawSocket(zmq.DEALER))
         client.socket.connect(one.inbox)
-        client.socket.send(wire.encode(Frame(life(7), None, [Hello()]), TAG))
-        await until(lambda: one.heard)
-        one.transport.send(life(7), one.frame(life(7), Pong(1)))
-        assert wire.decode(await client.hear(), TAG) == Frame(one.life, life(7), [Pong(1)])
-        one.transport.send(life(8), one.frame(life(8), Pong(2)))
+        client.socket.send(wire.encode(Frame(incarnation(7), None, [Hello()]), TAG))
+        await until(lambda: one.received)
+        one.transport.send(incarnation(7), one.frame(incarnation(7), Pong(1)))
+        assert wire.decode(await client.receive(), TAG) == Frame(one.incarnation, incarnation(7), [Pong(1)])
+        one.transport.send(incarnation(8), one.frame(incarnation(8), Pong(2)))
         assert one.dropped == {"unknown receiver": 1}
 
     run(main)
@@ -224,13 +226,15 @@ def test_reply_reaches_client_and_unknown_receiver_is_counted() -> None:
 
 def test_oversized_frame_is_split_and_oversized_message_dropped() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
         large = [ClientRequest(ref, StopTask("x" * (FRAME_MAX_BYTES * 2 // 3))) for ref in range(3)]
         impossible = ClientRequest(9, StopTask("x" * FRAME_MAX_BYTES))
-        one.transport.send(two.life, Frame(one.life, two.life, [large[0], impossible], [large[1], large[2]], 7, 3))
-        await until(lambda: len(two.heard) == 3)
-        assert [(frame.messages, frame.reliable, frame.first_sequence, frame.ack) for frame in two.heard] == [
+        one.transport.send(
+            two.incarnation, Frame(one.incarnation, two.incarnation, [large[0], impossible], [large[1], large[2]], 7, 3)
+        )
+        await until(lambda: len(two.received) == 3)
+        assert [(frame.messages, frame.reliable, frame.first_sequence, frame.ack) for frame in two.received] == [
             ([large[0]], [], 0, 3),
             ([], [large[1]], 7, 3),
             ([], [large[2]], 8, 3),
@@ -245,18 +249,18 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
 
     async def main(keep: Callable[[Any], Any]) -> None:
         keyring = Keyring((keys_of(generate(), CLUSTER),))
-        one = keep(Place(1, keyring=keyring))
+        one = keep(Endpoint(1, keyring=keyring))
         room = FRAME_MAX_BYTES - len(
-            wire.encode(Frame(life(7), None, [ClientRequest(1, StopTask("x" * 100_000))]), TAG)
+            wire.encode(Frame(incarnation(7), None, [ClientRequest(1, StopTask("x" * 100_000))]), TAG)
         )
         call = ClientRequest(1, StopTask("x" * (100_000 + room)))
         context = new_context()
-        connection = ClientConnection(context, one.inbox, life(7), TAG, keyring, keyring.mark)
+        connection = ClientConnection(context, one.inbox, incarnation(7), TAG, keyring, keyring.mark)
         try:
-            connection.open(lambda frame: None, lambda why: None)
+            connection.open(lambda frame: None, lambda reason: None)
             connection.send([call])
-            async with asyncio.timeout(PATIENCE_S):
-                while not one.heard:
+            async with asyncio.timeout(TIMEOUT_S):
+                while not one.received:
                     await asyncio.to_thread(one.transport.gate.wait, 0.02)  # run the gate, as the heartbeat thread does
             assert one.messages() == [call]
             with pytest.raises(wire.WireInvalid):
@@ -270,12 +274,14 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
 
 def test_many_large_frames_arrive_complete_and_in_order() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
         for ref in range(100):
-            one.transport.send(two.life, one.frame(two.life, ClientRequest(ref, StopTask("x" * LINK_FRAME_BYTES))))
+            one.transport.send(
+                two.incarnation, one.frame(two.incarnation, ClientRequest(ref, StopTask("x" * LINK_FRAME_BYTES)))
+            )
             await asyncio.sleep(0)
-        await until(lambda: len(two.heard) == 100)
+        await until(lambda: len(two.received) == 100)
         assert [message.ref for message in two.messages()] == list(range(100))
 
     run(main)
@@ -283,17 +289,17 @@ def test_many_large_frames_arrive_complete_and_in_order() -> None:
 
 def test_frames_follow_member_to_its_new_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
+        one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
         one.transport.connect(two.member)
-        moved = MemberInfo(two.life, "two", three.inbox, 1, "0", three.publisher.endpoint)
+        moved = MemberInfo(two.incarnation, "two", three.inbox, 1, "0", three.publisher.endpoint)
         one.transport.connect(moved)
         one.transport.connect(moved)
-        one.transport.send(two.life, one.frame(two.life, Ping(1)))
-        await until(lambda: three.heard)
-        assert two.heard == []
-        one.transport.disconnect(two.life)
-        one.transport.disconnect(two.life)
-        one.transport.send(two.life, one.frame(two.life, Ping(2)))
+        one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(1)))
+        await until(lambda: three.received)
+        assert two.received == []
+        one.transport.disconnect(two.incarnation)
+        one.transport.disconnect(two.incarnation)
+        one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(2)))
         assert one.dropped == {"unknown receiver": 1}
 
     run(main)
@@ -303,34 +309,34 @@ def test_frames_follow_member_to_its_new_endpoint() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parts", "why"),
+    ("parts", "reason"),
     [
         ([b"no frame at all"], "WireInvalid"),
         ([b"zh"], "WireInvalid"),
-        ([wire.encode(Frame(life(7), None, [Hello()]), TAG)[:-3]], "WireInvalid"),
+        ([wire.encode(Frame(incarnation(7), None, [Hello()]), TAG)[:-3]], "WireInvalid"),
         ([b"zh\x63 of the future"], "WireVersion"),
-        ([wire.encode(Frame(life(7), None, [Hello()]), wire.cluster_tag("another"))], "WireCluster"),
-        ([wire.encode(Frame(life(7), None, [Hello()]), TAG), b"more"], "extra parts"),
+        ([wire.encode(Frame(incarnation(7), None, [Hello()]), wire.cluster_tag("another"))], "WireCluster"),
+        ([wire.encode(Frame(incarnation(7), None, [Hello()]), TAG), b"more"], "extra parts"),
         ([b"1", b"2", b"3", b"4"], "extra parts"),
     ],
 )
-def test_invalid_frame_is_counted_and_next_frame_is_delivered(parts: list[bytes], why: str) -> None:
+def test_invalid_frame_is_counted_and_next_frame_is_delivered(parts: list[bytes], reason: str) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, raw = keep(Place(1)), keep(Raw(zmq.DEALER))
+        one, raw = keep(Endpoint(1)), keep(RawSocket(zmq.DEALER))
         raw.socket.connect(one.inbox)
         raw.socket.send_multipart(parts)
         raw.socket.send_multipart([b""])  # some sockets send an empty message on connect
-        raw.socket.send(wire.encode(Frame(life(7), None, [Hello()]), TAG))
-        await until(lambda: one.heard)
+        raw.socket.send(wire.encode(Frame(incarnation(7), None, [Hello()]), TAG))
+        await until(lambda: one.received)
         assert one.messages() == [Hello()]
-        assert one.dropped == {why: 1}
+        assert one.dropped == {reason: 1}
 
     run(main)
 
 
 def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, writers = keep(Place(1)), list[asyncio.StreamWriter]()
+        one, writers = keep(Endpoint(1)), list[asyncio.StreamWriter]()
         async with await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0) as server:
             endpoint = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             one.transport.send_to_endpoint(endpoint, one.frame(None, Hello()))
@@ -348,16 +354,16 @@ def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
 
 def test_transport_survives_random_bytes_and_oversized_frames() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, raw = keep(Place(1)), keep(Raw(zmq.DEALER))
-        with socket.create_connection(parse_endpoint(one.inbox), PATIENCE_S) as stranger:
-            stranger.sendall(os.urandom(100_000))
+        one, raw = keep(Endpoint(1)), keep(RawSocket(zmq.DEALER))
+        with socket.create_connection(parse_endpoint(one.inbox), TIMEOUT_S) as outsider:
+            outsider.sendall(os.urandom(100_000))
         raw.socket.connect(one.inbox)
         raw.socket.send(bytes(MESSAGE_MAX_BYTES + 1))  # libzmq drops the connection, and makes it again
         await asyncio.sleep(0)
-        later = keep(Raw(zmq.DEALER))
+        later = keep(RawSocket(zmq.DEALER))
         later.socket.connect(one.inbox)
-        later.socket.send(wire.encode(Frame(life(7), None, [Hello()]), TAG))
-        await until(lambda: one.heard)
+        later.socket.send(wire.encode(Frame(incarnation(7), None, [Hello()]), TAG))
+        await until(lambda: one.received)
         assert one.messages() == [Hello()]
 
     run(main)
@@ -365,42 +371,42 @@ def test_transport_survives_random_bytes_and_oversized_frames() -> None:
 
 def test_rejection_by_another_cluster_is_reported_once() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, other = keep(Place(1)), keep(Place(2, "another"))
+        one, other = keep(Endpoint(1)), keep(Endpoint(2, "another"))
         for ref in range(3):
             one.transport.send_to_endpoint(other.inbox, one.frame(None, Ping(ref)))
         await until(lambda: other.dropped.get("WireCluster") == 3 and one.dropped.get("answer to a member") == 3)
-        assert other.heard == one.heard == []
-        ((endpoint, why),) = one.rejections
+        assert other.received == one.received == []
+        ((endpoint, reason),) = one.rejections
         assert endpoint == other.inbox
-        assert "another cluster" in why
+        assert "another cluster" in reason
 
     run(main)
 
 
 def test_rejection_reason_is_escaped_and_truncated() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, raw = keep(Place(1)), keep(Raw(zmq.ROUTER))
+        one, raw = keep(Endpoint(1)), keep(RawSocket(zmq.ROUTER))
         port = raw.socket.bind_to_random_port("tcp://127.0.0.1")
         one.transport.send_to_endpoint(f"tcp://127.0.0.1:{port}", one.frame(None, Ping(1)))
         await until(lambda: raw.socket.poll(0))
         connection, _ = raw.socket.recv_multipart()
-        why = "\x1b[2J\nnode x joined " + "x" * 1_000_000
-        raw.socket.send_multipart([connection, wire.encode(Frame(life(2), None, [Rejected(why)]), TAG)])
+        reason = "\x1b[2J\nnode x joined " + "x" * 1_000_000
+        raw.socket.send_multipart([connection, wire.encode(Frame(incarnation(2), None, [Rejected(reason)]), TAG)])
         await until(lambda: one.rejections)
-        ((_, told),) = one.rejections
-        assert told.startswith("\\x1b[2J\\nnode x joined xxx")
-        assert len(told) < 500
+        ((_, reported_reason),) = one.rejections
+        assert reported_reason.startswith("\\x1b[2J\\nnode x joined xxx")
+        assert len(reported_reason) < 500
 
     run(main)
 
 
 def test_invalid_endpoints_are_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one = keep(Place(1))
+        one = keep(Endpoint(1))
         one.transport.send_to_endpoint("tcp://127.0.0.1", one.frame(None, Ping(1)))
-        one.transport.connect(MemberInfo(life(2), "odd", "nonsense", 1, "0", "tcp://"))
+        one.transport.connect(MemberInfo(incarnation(2), "odd", "nonsense", 1, "0", "tcp://"))
         for _ in range(2):
-            one.transport.send(life(2), one.frame(life(2), Ping(1)))
+            one.transport.send(incarnation(2), one.frame(incarnation(2), Ping(1)))
         assert one.dropped == {"bad endpoint": 3, "unknown receiver": 1}
 
     run(main)
@@ -409,71 +415,73 @@ def test_invalid_endpoints_are_counted() -> None:
 # --- heartbeats -------------------------------------------------------------------------------------------------------
 
 
-async def hear_beats(listener: Place, publisher: Place, count: int = 1) -> None:
+async def receive_heartbeats(listener: Endpoint, publisher: Endpoint, count: int = 1) -> None:
     """Publish until `count` heartbeats have arrived. The first ones are lost before the subscription is active."""
-    wanted = len(listener.heard) + count
-    async with asyncio.timeout(PATIENCE_S):
-        while len(listener.heard) < wanted:
-            publisher.publisher.publish(publisher.frame(None, BEAT))
+    wanted = len(listener.received) + count
+    async with asyncio.timeout(TIMEOUT_S):
+        while len(listener.received) < wanted:
+            publisher.publisher.publish(publisher.frame(None, HEARTBEAT))
             await asyncio.sleep(0.01)
 
 
 def test_heartbeats_of_several_members_are_received() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
+        one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
         one.transport.connect(two.member)
         one.transport.connect(three.member)
-        await hear_beats(one, two)
-        await hear_beats(one, three)
-        assert {frame.sender for frame in one.heard} == {two.life, three.life}
-        assert one.heard[0] == Frame(two.life, None, [BEAT])
+        await receive_heartbeats(one, two)
+        await receive_heartbeats(one, three)
+        assert {frame.sender for frame in one.received} == {two.incarnation, three.incarnation}
+        assert one.received[0] == Frame(two.incarnation, None, [HEARTBEAT])
 
     run(main)
 
 
 @pytest.mark.parametrize(
-    ("parts", "why"),
+    ("parts", "reason"),
     [
         ([b"no frame"], "WireInvalid"),
-        ([wire.encode(Frame(life(2), None, [BEAT]), wire.cluster_tag("another"))], "WireCluster"),
-        ([wire.encode(Frame(life(2), None, [BEAT, Ping(1)]), TAG)], "no beat"),
-        ([wire.encode(Frame(life(2), life(1), [BEAT]), TAG)], "no beat"),
-        ([wire.encode(Frame(life(2), None, [BEAT], [Ping(1)], 1), TAG)], "no beat"),
-        ([wire.encode(Frame(life(2), None, [BEAT]), TAG), b"more"], "extra parts"),
+        ([wire.encode(Frame(incarnation(2), None, [HEARTBEAT]), wire.cluster_tag("another"))], "WireCluster"),
+        ([wire.encode(Frame(incarnation(2), None, [HEARTBEAT, Ping(1)]), TAG)], "no beat"),
+        ([wire.encode(Frame(incarnation(2), incarnation(1), [HEARTBEAT]), TAG)], "no beat"),
+        ([wire.encode(Frame(incarnation(2), None, [HEARTBEAT], [Ping(1)], 1), TAG)], "no beat"),
+        ([wire.encode(Frame(incarnation(2), None, [HEARTBEAT]), TAG), b"more"], "extra parts"),
     ],
 )
-def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[bytes], why: str) -> None:
+def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[bytes], reason: str) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, raw = keep(Place(1)), keep(Raw(zmq.PUB))
+        one, raw = keep(Endpoint(1)), keep(RawSocket(zmq.PUB))
         raw.socket.bind(ANY_PORT)
-        beats = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        one.transport.connect(MemberInfo(life(2), "odd", ANY_PORT.replace(":0", ":1"), 1, "0", beats))
+        heartbeat_endpoint = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        one.transport.connect(
+            MemberInfo(incarnation(2), "odd", ANY_PORT.replace(":0", ":1"), 1, "0", heartbeat_endpoint)
+        )
 
-        def shouted() -> bool:
+        def is_dropped() -> bool:
             raw.socket.send_multipart(parts)
-            return why in one.dropped
+            return reason in one.dropped
 
-        await until(shouted)
-        assert one.heard == []
-        assert set(one.dropped) == {why}
+        await until(is_dropped)
+        assert one.received == []
+        assert set(one.dropped) == {reason}
 
     run(main)
 
 
 def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
-        again = MemberInfo(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
+        one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
+        again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
         one.transport.connect(two.member)
         one.transport.connect(again)
         one.transport.connect(three.member)
-        await hear_beats(one, two)
-        await hear_beats(one, three)
+        await receive_heartbeats(one, two)
+        await receive_heartbeats(one, three)
         assert one.lost == []
         two.publisher.close()
         await until(lambda: one.lost)
-        assert one.lost == [two.life, again.incarnation]
-        await hear_beats(one, three, 3)
+        assert one.lost == [two.incarnation, again.incarnation]
+        await receive_heartbeats(one, three, 3)
         assert len(one.lost) == 2
 
     run(main)
@@ -481,19 +489,19 @@ def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None
 
 def test_batched_heartbeats_are_delivered_before_connection_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        monkeypatch.setattr(beats, "BATCH_INTERVAL_S", 1000.0)
-        one = keep(Place(1))
+        monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 1000.0)
+        one = keep(Endpoint(1))
         monkeypatch.undo()
-        witness, two = keep(Place(3)), keep(Place(2))
+        witness, two = keep(Endpoint(3)), keep(Endpoint(2))
         one.transport.connect(two.member)
-        await hear_beats(one, two)
+        await receive_heartbeats(one, two)
         witness.transport.connect(two.member)
-        await hear_beats(witness, two)
-        heard = len(one.heard)
-        last = replace(BEAT, number=99)
+        await receive_heartbeats(witness, two)
+        received_count = len(one.received)
+        last = replace(HEARTBEAT, number=99)
         two.publisher.publish(two.frame(None, last))
         await until(lambda: witness.messages()[-1] == last)
-        assert len(one.heard) == heard, "the subscriber must wait for the next batch"
+        assert len(one.received) == received_count, "the subscriber must wait for the next batch"
         two.publisher.close()
         await until(lambda: one.lost)
         assert one.messages()[-1] == last
@@ -503,47 +511,47 @@ def test_batched_heartbeats_are_delivered_before_connection_loss(monkeypatch: py
 
 def test_only_latest_queued_heartbeat_per_member_is_delivered() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
-        for it in (two, three):
-            one.transport.connect(it.member)
-            await hear_beats(one, it)
+        one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
+        for other in (two, three):
+            one.transport.connect(other.member)
+            await receive_heartbeats(one, other)
         await asyncio.sleep(0.2)  # let the batch interval end
-        one.heard.clear()
-        lives = [life(number, boot=1_700_000_000_000 + number) for number in (2, 3)]
+        one.received.clear()
+        incarnations = [incarnation(number, boot=1_700_000_000_000 + number) for number in (2, 3)]
         for number in range(4, 8):  # the socket queues only a few
-            for it, sender in zip((two, three), lives, strict=True):
-                it.publisher.publish(Frame(sender, None, [replace(BEAT, number=number)]))
+            for other, sender in zip((two, three), incarnations, strict=True):
+                other.publisher.publish(Frame(sender, None, [replace(HEARTBEAT, number=number)]))
         time.sleep(1)  # block the loop so that heartbeats queue up; on a busy machine some may arrive later
-        await until(lambda: one.messages().count(replace(BEAT, number=7)) == len(lives))
-        assert {frame.sender for frame in one.heard} == set(lives)
-        assert len(one.heard) < 4 * len(lives)
+        await until(lambda: one.messages().count(replace(HEARTBEAT, number=7)) == len(incarnations))
+        assert {frame.sender for frame in one.received} == set(incarnations)
+        assert len(one.received) < 4 * len(incarnations)
 
     run(main)
 
 
 def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        monkeypatch.setattr(beats, "BATCH_INTERVAL_S", 0.01)
-        one, two = keep(Place(1)), keep(Place(2))
+        monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 0.01)
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
-        await hear_beats(one, two)
+        await receive_heartbeats(one, two)
         for pause_s in (0.0, 0.005, 0.015, 0.05) * 3:
             await asyncio.sleep(pause_s)
-            heard = len(one.heard)
-            two.publisher.publish(two.frame(None, BEAT))
-            await until(lambda heard=heard: len(one.heard) > heard)
+            received_count = len(one.received)
+            two.publisher.publish(two.frame(None, HEARTBEAT))
+            await until(lambda received_count=received_count: len(one.received) > received_count)
 
     run(main)
 
 
 def test_disconnecting_one_incarnation_keeps_other_at_same_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = keep(Place(1)), keep(Place(2))
-        again = MemberInfo(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
+        one, two = keep(Endpoint(1)), keep(Endpoint(2))
+        again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
         one.transport.connect(two.member)
         one.transport.connect(again)
-        one.transport.disconnect(two.life)
-        await hear_beats(one, two)
+        one.transport.disconnect(two.incarnation)
+        await receive_heartbeats(one, two)
         two.publisher.close()
         await until(lambda: one.lost)
         assert one.lost == [again.incarnation]
@@ -553,28 +561,28 @@ def test_disconnecting_one_incarnation_keeps_other_at_same_endpoint() -> None:
 
 def test_last_of_repeated_connection_losses_is_always_reported() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one = keep(Place(1))
+        one = keep(Endpoint(1))
         inbox, port = ANY_PORT.replace(":0", ":1"), 0
         losses = 5
         for number in range(losses):
-            raw = Raw(zmq.PUB)
+            raw = RawSocket(zmq.PUB)
             try:
                 raw.socket.bind(f"tcp://127.0.0.1:{port}")
-                beats = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-                _, port = parse_endpoint(beats) or ("", 0)
-                one.transport.connect(MemberInfo(life(2), "flaps", inbox, 1, "0", beats))
-                heard = len(one.heard)
+                heartbeat_endpoint = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+                _, port = parse_endpoint(heartbeat_endpoint) or ("", 0)
+                one.transport.connect(MemberInfo(incarnation(2), "flaps", inbox, 1, "0", heartbeat_endpoint))
+                received_count = len(one.received)
 
-                def is_heard(raw: Raw = raw, heard: int = heard) -> bool:
-                    raw.socket.send(wire.encode(Frame(life(2), None, [BEAT]), TAG))
-                    return len(one.heard) > heard
+                def is_received(raw: RawSocket = raw, received_count: int = received_count) -> bool:
+                    raw.socket.send(wire.encode(Frame(incarnation(2), None, [HEARTBEAT]), TAG))
+                    return len(one.received) > received_count
 
-                await until(is_heard)
-                told = len(one.lost)
+                await until(is_received)
+                loss_count = len(one.lost)
             finally:
                 raw.close()
             if number == losses - 1:
-                await until(lambda told=told: len(one.lost) > told)  # possibly after a delay
+                await until(lambda loss_count=loss_count: len(one.lost) > loss_count)  # possibly after a delay
         assert 1 <= len(one.lost) <= losses
 
     run(main)
@@ -585,11 +593,11 @@ def test_last_of_repeated_connection_losses_is_always_reported() -> None:
 
 def test_port_in_use_raises_and_leaks_no_descriptors() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one = keep(Place(1))
+        one = keep(Endpoint(1))
         before = len(os.listdir("/proc/self/fd"))
         other = Transport(CLUSTER, lambda frame, more: None, rng=Random(2))
         with pytest.raises(BindFailed, match="can't listen at"):
-            other.open(one.inbox, life(2))
+            other.open(one.inbox, incarnation(2))
         with pytest.raises(BindFailed, match="can't publish heartbeats"):
             one.transport.create_publisher(one.inbox)
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
@@ -599,13 +607,13 @@ def test_port_in_use_raises_and_leaks_no_descriptors() -> None:
 
 def test_closed_transport_ignores_all_calls() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = Place(1), keep(Place(2))
+        one, two = Endpoint(1), keep(Endpoint(2))
         one.transport.connect(two.member)
         one.close()
-        one.transport.send(two.life, one.frame(two.life, Ping(1)))
+        one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(1)))
         one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(1)))
         one.transport.connect(two.member)
-        one.transport.disconnect(two.life)
+        one.transport.disconnect(two.incarnation)
         assert one.dropped == {}
 
     run(main)
@@ -613,27 +621,27 @@ def test_closed_transport_ignores_all_calls() -> None:
 
 def test_queued_frames_are_sent_after_close() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        one, two = Place(1), keep(Place(2))
+        one, two = Endpoint(1), keep(Endpoint(2))
         one.transport.connect(two.member)
         for ref in range(50):
-            one.transport.send(two.life, one.frame(two.life, Ping(ref)))
+            one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(ref)))
         one.close()
-        await until(lambda: len(two.heard) == 50)
+        await until(lambda: len(two.received) == 50)
 
     run(main)
 
 
 def test_repeated_open_and_close_leaks_no_descriptors() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        two = keep(Place(2))
+        two = keep(Endpoint(2))
         before = 0
         for number in range(50):
-            one = Place(1)
+            one = Endpoint(1)
             one.transport.connect(two.member)
             two.transport.connect(one.member)
             one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(number)))
             one.close()
-            two.transport.disconnect(one.life)
+            two.transport.disconnect(one.incarnation)
             if number == 4:
                 before = len(os.listdir("/proc/self/fd"))
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)

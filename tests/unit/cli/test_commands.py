@@ -62,9 +62,9 @@ from zhero.core.schema.values import (
 )
 from zhero.errors import JobFailed
 
-LIFE = Incarnation(NodeId(bytes(16)), 1, 0)
-MEMBER = MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
-AN_ID = "0123456789abcdef0123456789abcdef"
+INCARNATION = Incarnation(NodeId(bytes(16)), 1, 0)
+MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
+JOB_ID = "0123456789abcdef0123456789abcdef"
 
 Capture = pytest.CaptureFixture[str]
 
@@ -74,12 +74,12 @@ class FakeClient(Client):
 
     def __init__(self, node: Callable[[Any], Answer]) -> None:
         super().__init__("fake")
-        self.asked: list[Call] = []
+        self.calls: list[Call] = []
         self._answer_to = node
         self.ids = iter(IdSource(1).take, None)
 
     async def ask(self, call: Call) -> Answer:
-        self.asked.append(call)
+        self.calls.append(call)
         return self._answer_to(call)
 
 
@@ -87,7 +87,7 @@ def parse(*argv: str) -> argparse.Namespace:
     return build_parser("0").parse_args(argv)
 
 
-def do(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:
+def run_command(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:
     args = parse(*argv)
 
     async def work() -> tuple[bool, FakeClient]:
@@ -102,19 +102,19 @@ def accept(call: Enqueue) -> Answer:
 
 
 def test_enqueue_prints_the_job_id(capsys: Capture) -> None:
-    done, client = do(
+    succeeded, client = run_command(
         accept, "enqueue", "add", "--json", '{"a": 1, "b": 2}', "-p", "b=3", "--in", "2", "--priority", "7"
     )
-    (call,) = client.asked
+    (call,) = client.calls
     assert isinstance(call, Enqueue)
     ((job, params),) = call.jobs
-    assert done
+    assert succeeded
     assert capsys.readouterr().out == f"{format_job_id(job)}\n"
     assert codec.decode(params) == {"a": 1, "b": 3}
     assert (call.task, call.delay_ms, call.priority) == ("add", 2000, 7)
 
 
-def ended(outcome: Outcome, parts: list[ChildResult] | None = None) -> Callable[[Any], Answer]:
+def node_with_result(outcome: Outcome, parts: list[ChildResult] | None = None) -> Callable[[Any], Answer]:
     def node(call: Any) -> Answer:
         return JobResult(call.job, outcome, parts) if isinstance(call, AwaitResult) else accept(call)
 
@@ -123,28 +123,32 @@ def ended(outcome: Outcome, parts: list[ChildResult] | None = None) -> Callable[
 
 def test_enqueue_wait_prints_the_result_as_json(capsys: Capture) -> None:
     value = {"at": datetime(2030, 1, 1, tzinfo=UTC), "raw": b"x", "n": [1, None]}
-    done, _ = do(ended(Outcome(Status.SUCCEEDED, codec.encode(value, "result"))), "enqueue", "add", "--wait")
-    assert done
+    succeeded, _ = run_command(
+        node_with_result(Outcome(Status.SUCCEEDED, codec.encode(value, "result"))), "enqueue", "add", "--wait"
+    )
+    assert succeeded
     assert json.loads(capsys.readouterr().out) == {"at": "2030-01-01T00:00:00+00:00", "raw": "b'x'", "n": [1, None]}
 
 
 def test_enqueue_wait_raises_when_the_job_fails() -> None:
     failure = Failure("ValueError", "no", "Traceback")
     with pytest.raises(JobFailed, match="add failed: ValueError: no"):
-        do(ended(Outcome(Status.FAILED, b"", failure)), "enqueue", "add", "--wait")
+        run_command(node_with_result(Outcome(Status.FAILED, b"", failure)), "enqueue", "add", "--wait")
 
 
 @pytest.mark.parametrize("status", [Status.SUCCEEDED, Status.FAILED])
 def test_enqueue_wait_prints_broadcast_outcome_per_member(status: Status, capsys: Capture) -> None:
-    fine = status is Status.SUCCEEDED
-    outcome = Outcome(status, codec.encode(1, "result")) if fine else Outcome(status, b"", Failure("ValueError", "no"))
-    done, _ = do(ended(outcome, [ChildResult(MEMBER, outcome)]), "enqueue", "add", "--wait")
-    assert done is fine
+    is_success = status is Status.SUCCEEDED
+    outcome = (
+        Outcome(status, codec.encode(1, "result")) if is_success else Outcome(status, b"", Failure("ValueError", "no"))
+    )
+    succeeded, _ = run_command(node_with_result(outcome, [ChildResult(MEMBER, outcome)]), "enqueue", "add", "--wait")
+    assert succeeded is is_success
     assert json.loads(capsys.readouterr().out) == {
         "web-1": {
             "status": status.value,
-            "value": 1 if fine else None,
-            "error": None if fine else "add failed: ValueError: no",
+            "value": 1 if is_success else None,
+            "error": None if is_success else "add failed: ValueError: no",
         }
     }
 
@@ -164,10 +168,10 @@ STATUS = ClusterStatus(
 
 
 def test_long_status_shows_members_queues_and_schedules(capsys: Capture) -> None:
-    done, _ = do(lambda call: STATUS, "status", "--long")
-    told = capsys.readouterr()
-    words = told.out.split()
-    assert done
+    succeeded, _ = run_command(lambda call: STATUS, "status", "--long")
+    captured = capsys.readouterr()
+    words = captured.out.split()
+    assert succeeded
     for word in (
         "fake,",
         "web-1",
@@ -182,10 +186,10 @@ def test_long_status_shows_members_queues_and_schedules(capsys: Capture) -> None
     ):
         assert word in words
     assert " ".join(words).find("global 3 local 0 delayed 1 processing 2 dead 4") > 0
-    assert "gone" in told.err
+    assert "gone" in captured.err
 
 
-def answering(status: ClusterStatus) -> Callable[[Any], Answer]:
+def node_with_status(status: ClusterStatus) -> Callable[[Any], Answer]:
     """Return a fake node that reports this status and has no jobs."""
     return lambda call: status if isinstance(call, GetStatus) else JobList([], 0)
 
@@ -198,7 +202,7 @@ def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
         ScheduleInfo("nightly", CRON_FREQUENCY_MS, 7, None, True, "@daily UTC", 0),
         ScheduleInfo("digest", CRON_FREQUENCY_MS, 7, None, False),
     ]
-    do(answering(replace(STATUS, schedules=[*STATUS.schedules, *by_cron])), "schedules")
+    run_command(node_with_status(replace(STATUS, schedules=[*STATUS.schedules, *by_cron])), "schedules")
     assert [re.split(r"  +", line) for line in capsys.readouterr().out.splitlines()] == [
         ["PERIODIC", "RUNS", "ZONE", "NEXT"],
         ["tick", "every 1s", "-", "running"],
@@ -208,84 +212,86 @@ def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
         ["nightly", "at 00:00 every day", "UTC", "stopped"],
         ["digest", "by cron", "-", "waiting: the owner's version does not support cron"],
     ]
-    do(answering(STATUS), "schedules", "--json")
+    run_command(node_with_status(STATUS), "schedules", "--json")
     assert [plan["name"] for plan in json.loads(capsys.readouterr().out)] == ["tick", "tock", "rest"]
-    do(answering(replace(STATUS, schedules=[])), "schedules")
+    run_command(node_with_status(replace(STATUS, schedules=[])), "schedules")
     assert "there are no schedules" in capsys.readouterr().err
 
 
 def test_status_prints_a_one_line_summary(capsys: Capture) -> None:
-    do(lambda call: STATUS, "status")
-    told = capsys.readouterr()
-    assert told.out == "cluster fake: 1 member, 2 jobs running, 3 waiting, 1 scheduled, 4 failed\n"
-    assert "jobs are waiting for gone, but no member defines it" in told.err
+    run_command(lambda call: STATUS, "status")
+    captured = capsys.readouterr()
+    assert captured.out == "cluster fake: 1 member, 2 jobs running, 3 waiting, 1 scheduled, 4 failed\n"
+    assert "jobs are waiting for gone, but no member defines it" in captured.err
     idle = replace(STATUS, members=STATUS.members * 2, queues=dict.fromkeys(STATUS.queues, 0), dead=0, missing=[])
-    do(lambda call: idle, "status")
+    run_command(lambda call: idle, "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, no jobs\n"
-    do(lambda call: replace(STATUS, limited={"sync()": 2}), "status")
+    run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status")
     assert "3 waiting, 1 scheduled, 4 failed, 2 waiting for the limit sync()" in capsys.readouterr().out
-    do(lambda call: replace(STATUS, limited={"sync()": 2}), "status", "--long")
+    run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status", "--long")
     assert "limits   sync() 2" in capsys.readouterr().out
-    do(lambda call: replace(idle, dead=1), "status")
+    run_command(lambda call: replace(idle, dead=1), "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, 1 job failed\n"
 
 
 @pytest.mark.parametrize("jobs", [0, 3])
 def test_status_reports_under_replicated_jobs(jobs: int, capsys: Capture) -> None:
     members = [replace(member, degraded=jobs) for member in STATUS.members[:1]]
-    do(lambda call: replace(STATUS, members=members), "status")
-    told = f"{jobs} jobs under-replicated" in capsys.readouterr().err
-    assert told == (jobs > 0)
+    run_command(lambda call: replace(STATUS, members=members), "status")
+    captured = f"{jobs} jobs under-replicated" in capsys.readouterr().err
+    assert captured == (jobs > 0)
 
 
 def test_status_and_members_print_json(capsys: Capture) -> None:
-    do(lambda call: STATUS, "status", "--json")
+    run_command(lambda call: STATUS, "status", "--json")
     status = json.loads(capsys.readouterr().out)
     assert (status["cluster"], status["dead"], status["missing"]) == ("fake", 4, ["gone"])
-    do(lambda call: STATUS, "members", "--json")
+    run_command(lambda call: STATUS, "members", "--json")
     assert json.loads(capsys.readouterr().out) == status["members"]
-    do(lambda call: STATUS, "members")
+    run_command(lambda call: STATUS, "members")
     header, row = capsys.readouterr().out.splitlines()
     assert (header.split()[0], row.split()[0]) == ("MEMBER", "web-1")
 
 
 def test_members_shows_states_and_unreachable_members(capsys: Capture) -> None:
-    late = replace(MEMBER, name="web-2", incarnation=Incarnation(LIFE.node, 2, 0))
-    found = replace(
+    lagging_member = replace(MEMBER, name="web-2", incarnation=Incarnation(INCARNATION.node, 2, 0))
+    cluster_status = replace(
         STATUS,
         members=[
             MemberStatus(MEMBER, True, 8, 2, ["add"], join_number=1, is_self=True),
-            MemberStatus(late, False, 4, 4, [], MemberState.SUSPECT, 3, lagging=True, silent_ms=2500, degraded=7),
-            MemberStatus(replace(late, name="web-3"), False, 4, 0, [], join_number=0),
+            MemberStatus(
+                lagging_member, False, 4, 4, [], MemberState.SUSPECT, 3, lagging=True, silent_ms=2500, degraded=7
+            ),
+            MemberStatus(replace(lagging_member, name="web-3"), False, 4, 0, [], join_number=0),
         ],
         unreachable=["web-2"],
     )
-    do(lambda call: found, "members")
-    told = capsys.readouterr()
-    assert [re.split(r"  +", line)[:9] for line in told.out.splitlines()] == [
+    run_command(lambda call: cluster_status, "members")
+    captured = capsys.readouterr()
+    assert [re.split(r"  +", line)[:9] for line in captured.out.splitlines()] == [
         ["MEMBER", "STATE", "LAGGING", "OWNER", "JOINED", "BUSY", "UNDER-REPLICATED", "REPLIED", "LAST SEEN"],
         ["web-1", "alive", "no", "yes", "1", "2/8", "0", "yes", "0ms ago"],
         ["web-2", "suspect", "yes", "no", "3", "4/4", "7", "no", "2.5s ago"],
         ["web-3", "alive", "no", "no", "-", "0/4", "0", "yes", "0ms ago"],
     ]
-    assert "no reply from web-2" in told.err
-    do(lambda call: found, "status", "--long")
-    told = capsys.readouterr()
-    assert "suspect" in told.out
-    assert "no reply from web-2" in told.err
+    assert "no reply from web-2" in captured.err
+    run_command(lambda call: cluster_status, "status", "--long")
+    captured = capsys.readouterr()
+    assert "suspect" in captured.out
+    assert "no reply from web-2" in captured.err
 
-    do(lambda call: found, "status", "--json")
+    run_command(lambda call: cluster_status, "status", "--json")
     status = json.loads(capsys.readouterr().out)
     assert status["silent"] == ["web-2"]
     keys = ("standing", "lagging", "owner", "joined", "busy", "slots", "degraded", "answered", "silent_ms")
     assert [status["members"][1][key] for key in keys] == ["suspect", True, False, 3, 4, 4, 7, False, 2500]
-    do(lambda call: found, "members", "--json")
+    run_command(lambda call: cluster_status, "members", "--json")
     assert json.loads(capsys.readouterr().out) == status["members"]
 
 
-def info(params: dict[str, Any], state: JobState = JobState.READY, outcome: Outcome | None = None) -> JobInfo:
+def job_info(params: dict[str, Any], state: JobState = JobState.READY, outcome: Outcome | None = None) -> JobInfo:
     data = codec.encode(params, "params")
-    return JobInfo(JobId(5), "add", "any", state, 0, data, 0, 0, 1, 0, 0, LIFE, None, NO_JOB, 0, outcome)
+    return JobInfo(JobId(5), "add", "any", state, 0, data, 0, 0, 1, 0, 0, INCARNATION, None, NO_JOB, 0, outcome)
 
 
 def nested(levels: int) -> list[Any]:
@@ -297,36 +303,36 @@ def nested(levels: int) -> list[Any]:
 
 def test_jobs_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     def node(call: Any) -> Answer:
-        return JobList([info({"a": 1})], 1)
+        return JobList([job_info({"a": 1})], 1)
 
-    done, client = do(node, "jobs", "--name", "add")
-    assert done
-    assert client.asked == [ListJobs("add", limit=51)]
+    succeeded, client = run_command(node, "jobs", "--name", "add")
+    assert succeeded
+    assert client.calls == [ListJobs("add", limit=51)]
     header, row = capsys.readouterr().out.splitlines()
     assert header.split()[:3] == ["ID", "TASK", "QUEUE"]
     assert row.split() == [format_job_id(JobId(5)), "add", "global", "-", "0", "-", "-", "a=1"]
-    do(node, "jobs", "--json")
+    run_command(node, "jobs", "--json")
     (shown,) = json.loads(capsys.readouterr().out)
     assert (shown["id"], shown["params"]) == (format_job_id(JobId(5)), {"a": 1})
 
 
 def test_jobs_table_is_limited_and_reports_the_total(capsys: Capture) -> None:
-    many = [replace(info({}), job=JobId(number)) for number in range(1, 4)]
-    do(lambda call: JobList(many[: call.limit], 1234), "jobs", "--limit", "2")
-    told = capsys.readouterr()
-    assert len(told.out.splitlines()) == 3
-    assert told.err == "zhero: showing the first 2 of 1234 jobs: --limit 1234 shows all\n"
-    _, client = do(lambda call: JobList(many, 3), "jobs", "--json")
-    assert client.asked == [ListJobs()]
+    jobs = [replace(job_info({}), job=JobId(number)) for number in range(1, 4)]
+    run_command(lambda call: JobList(jobs[: call.limit], 1234), "jobs", "--limit", "2")
+    captured = capsys.readouterr()
+    assert len(captured.out.splitlines()) == 3
+    assert captured.err == "zhero: showing the first 2 of 1234 jobs: --limit 1234 shows all\n"
+    _, client = run_command(lambda call: JobList(jobs, 3), "jobs", "--json")
+    assert client.calls == [ListJobs()]
     assert len(json.loads(capsys.readouterr().out)) == 3
 
 
 def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     outcome = Outcome(Status.TIMED_OUT, b"", Failure("JobTimedOut", "after 5 s", "Traceback:\n  line 7\x1b[2J"))
-    dead = replace(info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
-    done, client = do(lambda call: JobList([dead], 1), "job", "order-17")
-    assert done
-    assert client.asked == [FindJob(NO_JOB, "order-17"), FindJob(JobId(5))]
+    dead = replace(job_info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
+    succeeded, client = run_command(lambda call: JobList([dead], 1), "job", "order-17")
+    assert succeeded
+    assert client.calls == [FindJob(NO_JOB, "order-17"), FindJob(JobId(5))]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
     shown = dict(line.split("  ", 1) for line in fields.splitlines())
     assert {key: value.strip() for key, value in shown.items() if key not in ("state", "enqueued")} == {
@@ -338,7 +344,7 @@ def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     }
     assert "`zhero retry order-17` runs it again" in shown["state"]
     assert trace == "Traceback:\n  line 7\\x1b[2J\n"
-    do(lambda call: JobList([dead], 1), "job", "order-17", "--json")
+    run_command(lambda call: JobList([dead], 1), "job", "order-17", "--json")
     assert json.loads(capsys.readouterr().out)["attempt"] == 3
 
 
@@ -346,107 +352,121 @@ def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
 def test_job_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture) -> None:
     def node(call: Any) -> Answer:
         if isinstance(call, FindJob):
-            return Refused(Refusal.UNKNOWN_JOB, AN_ID)
+            return Refused(Refusal.UNKNOWN_JOB, JOB_ID)
         return JobResult(call.job, Outcome(status, codec.encode([1, "a"], "result")))
 
-    done, _ = do(node, "job", AN_ID)
-    assert done
-    told = capsys.readouterr().out
-    assert status.value in told
-    assert ("[1, 'a']" in told) is (status is Status.SUCCEEDED)
+    succeeded, _ = run_command(node, "job", JOB_ID)
+    assert succeeded
+    captured = capsys.readouterr().out
+    assert status.value in captured
+    assert ("[1, 'a']" in captured) is (status is Status.SUCCEEDED)
 
 
 @pytest.mark.parametrize(
-    ("command", "call", "said"), [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")]
+    ("command", "call", "message"),
+    [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")],
 )
-def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], said: str, capsys: Capture) -> None:
-    left = [replace(info({}, JobState.DEAD), job=JobId(number), ended_at_ms=number) for number in range(250, 0, -1)]
+def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], message: str, capsys: Capture) -> None:
+    failed_jobs = [
+        replace(job_info({}, JobState.DEAD), job=JobId(number), ended_at_ms=number) for number in range(250, 0, -1)
+    ]
 
-    def node(asked: Any) -> Answer:
-        if isinstance(asked, ListJobs):
-            return JobList([it for it in left if asked.after is None or it.sort_key > asked.after][: asked.limit], 250)
-        return ActionResult(asked.job != JobId(7))  # Another user acted on job 7 first.
+    def node(request: Any) -> Answer:
+        if isinstance(request, ListJobs):
+            return JobList(
+                [item for item in failed_jobs if request.after is None or item.sort_key > request.after][
+                    : request.limit
+                ],
+                250,
+            )
+        return ActionResult(request.job != JobId(7))  # Another user acted on job 7 first.
 
-    done, client = do(node, command, "--all", "add")
-    assert done
-    assert [it for it in client.asked if isinstance(it, call)] == [call(it.job) for it in left]  # type: ignore[call-arg]
+    succeeded, client = run_command(node, command, "--all", "add")
+    assert succeeded
+    assert [item for item in client.calls if isinstance(item, call)] == [call(item.job) for item in failed_jobs]  # type: ignore[call-arg]
     assert capsys.readouterr().out.startswith("249 jobs of add ")
 
 
 def test_jobs_marks_a_doubtful_job(capsys: Capture) -> None:
-    do(lambda call: JobList([info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
+    run_command(lambda call: JobList([job_info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
     _, row = capsys.readouterr().out.splitlines()
     assert row.split()[:3] == [format_job_id(JobId(5)), "add", "doubtful"]
 
 
 @pytest.mark.parametrize("value", [10**5_000, {10**5_000: [10**5_000]}, {10**5_000}, nested(800)], ids=type)
 def test_jobs_lists_arguments_that_have_no_repr(value: Any, capsys: Capture) -> None:
-    for form in ([], ["--json"]):
-        done, _ = do(lambda call: JobList([info({"a": value}), info({"a": 1})], 2), "jobs", *form)
-        assert done
+    for options in ([], ["--json"]):
+        succeeded, _ = run_command(
+            lambda call: JobList([job_info({"a": value}), job_info({"a": 1})], 2), "jobs", *options
+        )
+        assert succeeded
         assert "add" in capsys.readouterr().out
 
 
 def test_failed_prints_each_error_on_one_line(capsys: Capture) -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("ValueError", "one\ntwo\x1b[31m"))
-    done, client = do(lambda call: JobList([info({}, JobState.DEAD, outcome)], 1), "failed")
-    assert done
-    assert client.asked == [ListJobs(None, dead=True, limit=51)]
+    succeeded, client = run_command(lambda call: JobList([job_info({}, JobState.DEAD, outcome)], 1), "failed")
+    assert succeeded
+    assert client.calls == [ListJobs(None, dead=True, limit=51)]
     _, row = capsys.readouterr().out.splitlines()
     assert r"ValueError: one\ntwo\x1b[31m" in row
 
 
 def test_empty_job_list_prints_header_or_empty_json(capsys: Capture) -> None:
-    do(lambda call: JobList([], 0), "jobs")
+    run_command(lambda call: JobList([], 0), "jobs")
     assert len(capsys.readouterr().out.splitlines()) == 1
-    do(lambda call: JobList([], 0), "jobs", "--json")
+    run_command(lambda call: JobList([], 0), "jobs", "--json")
     assert json.loads(capsys.readouterr().out) == []
 
 
 def test_stats_shows_counters_by_task_and_in_total(capsys: Capture) -> None:
     stats = Stats({"started": 3, "dead": 1}, {"b": {"started": 2, "dead": 1}, "a": {"started": 1, "dead": 0}})
-    done, client = do(lambda call: stats, "stats")
-    assert done
-    assert client.asked == [GetStats()]
+    succeeded, client = run_command(lambda call: stats, "stats")
+    assert succeeded
+    assert client.calls == [GetStats()]
     rows = [row.split() for row in capsys.readouterr().out.splitlines()]
     assert rows == [["TASK", "STARTED", "DEAD"], ["a", "1", "0"], ["b", "2", "1"], ["all", "3", "1"]]
-    do(lambda call: stats, "stats", "--json")
+    run_command(lambda call: stats, "stats", "--json")
     assert json.loads(capsys.readouterr().out)["totals"] == {"started": 3, "dead": 1}
 
 
 @pytest.mark.parametrize("command", ["jobs", "failed", "stats"])
-@pytest.mark.parametrize("form", [[], ["--json"]])
-def test_unreachable_members_are_reported_on_stderr(command: str, form: list[str], capsys: Capture) -> None:
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_unreachable_members_are_reported_on_stderr(command: str, options: list[str], capsys: Capture) -> None:
     answer = Stats({}, {}, ["web-2"]) if command == "stats" else JobList([], 0, ["web-2"])
-    do(lambda call: answer, command, *form)
+    run_command(lambda call: answer, command, *options)
     assert capsys.readouterr().err == "zhero: no reply from web-2: their jobs are not counted\n"
 
 
 @pytest.mark.parametrize(
     ("command", "target", "call"),
-    [("cancel", AN_ID, CancelJob(JobId(int(AN_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
+    [("cancel", JOB_ID, CancelJob(JobId(int(JOB_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
 )
-@pytest.mark.parametrize("did", [True, False])
-def test_action_without_effect_is_reported(command: str, target: str, call: Call, did: bool, capsys: Capture) -> None:
-    done, client = do(lambda call: ActionResult(did), command, target)
-    assert done is did
-    assert client.asked[0] == call
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert (told.err == "") is did
-
-
-@pytest.mark.parametrize(("span", "for_ms"), [("90", 90_000), ("1.5h", 5_400_000), ("2d", 172_800_000)])
-def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
-    span: str, for_ms: int, capsys: Capture
+@pytest.mark.parametrize("had_effect", [True, False])
+def test_action_without_effect_is_reported(
+    command: str, target: str, call: Call, had_effect: bool, capsys: Capture
 ) -> None:
-    done, client = do(lambda call: ActionResult(True, ["web-2"]), "pause", "add", "-p", "n=7", "--for", span)
-    assert done
-    assert client.asked == [PauseJobs("add", codec.encode({"n": 7}, "params"), for_ms, False, {"n": "7"})]
+    succeeded, client = run_command(lambda call: ActionResult(had_effect), command, target)
+    assert succeeded is had_effect
+    assert client.calls[0] == call
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert (captured.err == "") is had_effect
+
+
+@pytest.mark.parametrize(("duration", "for_ms"), [("90", 90_000), ("1.5h", 5_400_000), ("2d", 172_800_000)])
+def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
+    duration: str, for_ms: int, capsys: Capture
+) -> None:
+    succeeded, client = run_command(
+        lambda call: ActionResult(True, ["web-2"]), "pause", "add", "-p", "n=7", "--for", duration
+    )
+    assert succeeded
+    assert client.calls == [PauseJobs("add", codec.encode({"n": 7}, "params"), for_ms, False, {"n": "7"})]
     assert "no reply from web-2: they may still start such jobs" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("span", ["0", "1w", "-1h", "h", "9999999d"])
-def test_pause_with_invalid_duration_is_a_usage_error(span: str, capsys: Capture) -> None:
-    assert main(["pause", "add", f"--for={span}"]) == 2
+@pytest.mark.parametrize("duration", ["0", "1w", "-1h", "h", "9999999d"])
+def test_pause_with_invalid_duration_is_a_usage_error(duration: str, capsys: Capture) -> None:
+    assert main(["pause", "add", f"--for={duration}"]) == 2
     assert "not a duration such as 90s, 10m" in capsys.readouterr().err

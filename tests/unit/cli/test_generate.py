@@ -55,7 +55,7 @@ def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Captur
     )
     task, test = tmp_path / "tasks" / "say_hello.py", tmp_path / "tests" / "test_say_hello.py"
     assert capsys.readouterr().out.split() == [str(task), str(test)]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(test)],
         cwd=tmp_path,
         capture_output=True,
@@ -63,8 +63,8 @@ def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Captur
         check=False,
         timeout=60,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "1 passed" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "1 passed" in result.stdout
 
 
 def test_invalid_frequency_generates_no_files(tmp_path: Path) -> None:
@@ -77,14 +77,14 @@ def test_invalid_frequency_generates_no_files(tmp_path: Path) -> None:
 def test_generated_files_pass_ruff(scope: str, frequency_ms: int, tmp_path: Path) -> None:
     files = [str(file) for file in generate("sayHello", scope, frequency_ms, tmp_path / "tasks")]
     for check in (["format", "--check"], ["check", "--select", "E,F,W,I,B,UP"]):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "ruff", *check, "--isolated", "--no-cache", *files],
             capture_output=True,
             text=True,
             check=False,
             timeout=60,
         )
-        assert done.returncode == 0, done.stdout
+        assert result.returncode == 0, result.stdout
 
 
 def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: Capture) -> None:

@@ -21,22 +21,22 @@ def test_closed_output_pipe_is_not_an_error(tmp_path: Path) -> None:
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdout.close()
-        told = process.stderr.read()
+        stderr = process.stderr.read()
         assert process.wait(30) == 0
-    assert told == b""
+    assert stderr == b""
 
 
 def test_config_schema_describes_every_setting(capsys: Capture) -> None:
     assert main(["config", "--schema"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    properties = found["properties"]
+    schema = json.loads(capsys.readouterr().out)
+    properties = schema["properties"]
     assert [*properties] == [*VALIDATORS]
-    assert all(it["description"] for it in properties.values())
+    assert all(entry["description"] for entry in properties.values())
     assert (properties["workers"]["type"], properties["workers"]["minimum"]) == ("integer", 0)
     assert properties["durability"]["enum"] == ["memory", "process", "power"]
     assert properties["insecure"]["type"] == "boolean"
     assert properties["join"]["anyOf"][1]["items"] == {"type": "string"}
-    assert found["additionalProperties"] is False
+    assert schema["additionalProperties"] is False
 
 
 def test_config_shows_each_setting_with_its_origin(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:

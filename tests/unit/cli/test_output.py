@@ -10,11 +10,11 @@ Capture = pytest.CaptureFixture[str]
 
 
 @pytest.mark.parametrize(
-    ("ms", "said"),
+    ("ms", "expected"),
     [(0, "0ms"), (999, "999ms"), (1500, "1.5s"), (90_000, "1.5m"), (7_200_000, "2h"), (86_400_000, "1d")],
 )
-def test_duration_uses_the_largest_fitting_unit(ms: int, said: str) -> None:
-    assert output.format_duration(ms) == said
+def test_duration_uses_the_largest_fitting_unit(ms: int, expected: str) -> None:
+    assert output.format_duration(ms) == expected
 
 
 def test_long_cells_are_truncated(capsys: Capture) -> None:

@@ -38,7 +38,7 @@ def test_time_without_offset_is_local() -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "complaint"),
+    ("argv", "expected"),
     [
         (["bogus"], "unknown command 'bogus' (see"),
         (["statuss"], "did you mean status?"),
@@ -69,13 +69,13 @@ def test_time_without_offset_is_local() -> None:
         (["run", "--web-password-file", "/nowhere", "--web", "0"], "/nowhere"),
     ],
 )
-def test_usage_error_prints_one_line_and_exits_with_2(argv: list[str], complaint: str, capsys: Capture) -> None:
+def test_usage_error_prints_one_line_and_exits_with_2(argv: list[str], expected: str, capsys: Capture) -> None:
     assert main(argv) == 2
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert told.err.startswith("zhero: ")
-    assert told.err.count("\n") == 1
-    assert complaint in told.err
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert captured.err.startswith("zhero: ")
+    assert captured.err.count("\n") == 1
+    assert expected in captured.err
 
 
 @pytest.mark.parametrize("option", ["--secret", "--secret-file", "--allow", "--join"])
@@ -99,21 +99,21 @@ def test_each_command_has_help_with_an_example(command: str, capsys: Capture) ->
 
 def test_help_is_shown_without_a_command(capsys: Capture) -> None:
     assert main([]) == 2
-    told = capsys.readouterr()
-    assert "enqueue" in told.out
-    assert told.err == ""
+    captured = capsys.readouterr()
+    assert "enqueue" in captured.out
+    assert captured.err == ""
 
 
 @pytest.mark.parametrize(
-    ("words", "shown"), [(["zhero", "re"], ["retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])]
+    ("words", "expected"), [(["zhero", "re"], ["retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])]
 )
-def test_bash_completes_commands_and_options(words: list[str], shown: list[str], capsys: Capture) -> None:
+def test_bash_completes_commands_and_options(words: list[str], expected: list[str], capsys: Capture) -> None:
     assert main(["completion", "bash"]) == 0
-    ask = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _zhero; echo "${{COMPREPLY[@]}}"'
-    ran = subprocess.run(
-        ["bash", "-c", capsys.readouterr().out + "\n" + ask], capture_output=True, text=True, check=True, timeout=30
+    query = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _zhero; echo "${{COMPREPLY[@]}}"'
+    result = subprocess.run(
+        ["bash", "-c", capsys.readouterr().out + "\n" + query], capture_output=True, text=True, check=True, timeout=30
     )
-    assert ran.stdout.split() == shown
+    assert result.stdout.split() == expected
 
 
 def test_zsh_and_fish_scripts_list_commands_and_options(capsys: Capture) -> None:

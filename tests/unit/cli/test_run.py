@@ -19,18 +19,18 @@ def test_log_line_has_a_timestamp_and_optional_colour() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "code"),
+    ("colour", "code"),
     [("black", "30"), ("green", "32"), ("white", "37"), ("grey", "90"), ("gray", "90"), ("bold", "1"), ("info", None)],
 )
-def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> None:
+def test_log_line_uses_the_requested_colour(colour: str, code: str | None) -> None:
     record = logging.LogRecord("zhero", logging.INFO, "", 0, "hi", None, None)
-    record.colour = asked
+    record.colour = colour
     plain = ConsoleFormatter(colours=False).format(record)
     assert ConsoleFormatter(colours=True).format(record) == (plain if code is None else f"\x1b[{code}m{plain}\x1b[0m")
 
 
 @pytest.mark.parametrize(
-    ("place", "complaint"),
+    ("reference", "expected"),
     [
         ("app", "MODULE:NODE"),
         ("no_such_module:node", "no_such_module"),
@@ -39,6 +39,6 @@ def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> Non
         ("json:loads", "TypeError"),
     ],
 )
-def test_reference_that_is_not_a_node_is_rejected(place: str, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=complaint):
-        import_node(place)
+def test_reference_that_is_not_a_node_is_rejected(reference: str, expected: str) -> None:
+    with pytest.raises(ConfigError, match=expected):
+        import_node(reference)

@@ -12,7 +12,7 @@ WEB_2 = replace(WEB_1, id="01", name="web-2", owner=False, busy=0, lagging=True,
 QUEUES = {"global": 5, "local": 0, "delayed": 1, "processing": 3}
 
 
-def look(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Sample:
+def sample(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Sample:
     tasks = {task: {"started": count, "succeeded": count} for task, count in succeeded.items()}
     total = sum(succeeded.values())
     status = ClusterView((WEB_1, WEB_2), QUEUES, 4, (), (), 1000, degraded=2, silent=silent)  # type: ignore[arg-type]
@@ -20,8 +20,8 @@ def look(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Sample:
 
 
 def test_screen_shows_queues_members_and_tasks() -> None:
-    said, queues, _, *rows = render_screen("shop", look(0.0, add=7), None)
-    assert said.startswith("cluster shop, delayed queue owned by web-1, at ")
+    title, queues, _, *rows = render_screen("shop", sample(0.0, add=7), None)
+    assert title.startswith("cluster shop, delayed queue owned by web-1, at ")
     assert " ".join(queues.split()) == "queues global 5 local 0 delayed 1 processing 3 dead 4 under-replicated 2"
     assert [row.split() for row in rows] == [
         ["MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST", "SEEN"],
@@ -34,7 +34,7 @@ def test_screen_shows_queues_members_and_tasks() -> None:
 
 
 def test_tasks_are_sorted_by_rate_since_previous_sample() -> None:
-    lines = list(render_screen("shop", look(12.0, add=7, mail=50, new=3, old=2), look(10.0, add=7, mail=30, old=9)))
+    lines = list(render_screen("shop", sample(12.0, add=7, mail=50, new=3, old=2), sample(10.0, add=7, mail=30, old=9)))
     assert [line.split() for line in lines[-4:]] == [
         ["mail", "10.0", "50", "50"],
         ["new", "1.5", "3", "3"],
@@ -44,4 +44,4 @@ def test_tasks_are_sorted_by_rate_since_previous_sample() -> None:
 
 
 def test_screen_names_unreachable_members() -> None:
-    assert "no reply from web-2: their jobs are not counted" in render_screen("shop", look(0.0, ("web-2",)), None)
+    assert "no reply from web-2: their jobs are not counted" in render_screen("shop", sample(0.0, ("web-2",)), None)

@@ -29,7 +29,7 @@ from zhero.cluster.directory import connectable_endpoint, format_endpoint, parse
 from zhero.core.schema.values import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 
 
 def free_port() -> int:
@@ -39,7 +39,7 @@ def free_port() -> int:
         return port
 
 
-def names(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]:
+def fake_getaddrinfo(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]:
     """Return a fake `getaddrinfo` that resolves only the given names."""
 
     async def getaddrinfo(host: str, port: int, **options: object) -> list[object]:
@@ -71,11 +71,11 @@ def test_advertise_setting_overrides_the_bound_endpoints() -> None:
 
 
 def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
-    place = public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, ["tcp://127.0.0.1:7050"])
-    host, port = parse_endpoint(place.endpoint) or ("", 0)
-    assert (port, place.advertised) == (7040, False)
+    endpoints = public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, ["tcp://127.0.0.1:7050"])
+    host, port = parse_endpoint(endpoints.endpoint) or ("", 0)
+    assert (port, endpoints.advertised) == (7040, False)
     assert host not in ("0.0.0.0", "*", "")
-    assert place.heartbeat_endpoint == place.endpoint.replace("7040", "7041")
+    assert endpoints.heartbeat_endpoint == endpoints.endpoint.replace("7040", "7041")
     with socket.socket() as probe:
         probe.bind((host, 0))  # only an address of this host can be bound
 
@@ -131,7 +131,7 @@ def test_loopback_hosts_are_recognized(host: str, expected: bool) -> None:
 
 def test_name_resolves_to_each_address_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        known = names({"jobs.internal": ["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::7"]})
+        known = fake_getaddrinfo({"jobs.internal": ["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::7"]})
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", known)
         assert await resolve("tcp://jobs.internal:7040") == [
             "tcp://10.0.0.1:7040",
@@ -185,8 +185,8 @@ def test_zeromq_socket_answers_a_probe_immediately() -> None:
         inbox = new_socket(context, zmq.ROUTER, send_max=1, receive_max=1)
         try:
             endpoint = bind(inbox, "tcp://127.0.0.1:0", "can't listen at")
-            async with asyncio.timeout(PATIENCE_S):
-                assert not await is_refused(endpoint, PATIENCE_S * 2)
+            async with asyncio.timeout(TIMEOUT_S):
+                assert not await is_refused(endpoint, TIMEOUT_S * 2)
         finally:
             inbox.close(0)
             context.term()
@@ -199,8 +199,8 @@ def test_listener_closing_during_a_probe_counts_as_refused() -> None:
         dying = socket.socket()
         dying.bind(("127.0.0.1", 0))
         dying.listen()
-        probe = asyncio.ensure_future(is_refused(f"tcp://127.0.0.1:{dying.getsockname()[1]}", PATIENCE_S))
-        await asyncio.to_thread(select.select, [dying], [], [], PATIENCE_S)  # wait until the connection is established
+        probe = asyncio.ensure_future(is_refused(f"tcp://127.0.0.1:{dying.getsockname()[1]}", TIMEOUT_S))
+        await asyncio.to_thread(select.select, [dying], [], [], TIMEOUT_S)  # wait until the connection is established
         dying.close()
         assert await probe
 
@@ -248,8 +248,8 @@ def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.M
         assert await is_vacant(f"tcp://0.0.0.0:{free_port()}")
         monkeypatch.setattr("zhero.cluster.addresses._refuses", refuses)
         monkeypatch.setattr("zhero.cluster.addresses.REFUSED_RETRY_S", 0.01)
-        for told, is_gone in (([True, True], True), ([True, False], False), ([False], False)):
-            answers[:] = told
+        for refusals, is_gone in (([True, True], True), ([True, False], False), ([False], False)):
+            answers[:] = refusals
             assert await is_vacant("tcp://192.0.2.1:7040") is is_gone
             assert answers == []
 
@@ -259,9 +259,9 @@ def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.M
 def test_bind_test_does_not_block_a_new_listener() -> None:
     port = free_port()
     with socket.socket() as looking, socket.socket() as listening:
-        for it in (looking, listening):
-            it.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            it.bind(("127.0.0.1", port))
+        for sock in (looking, listening):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(("127.0.0.1", port))
         listening.listen()
 
 
@@ -272,7 +272,7 @@ def test_probes_of_silent_host_time_out_without_leaks() -> None:
             full.listen(0)
             endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"
             before = len(os.listdir("/proc/self/fd"))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 # Once the listener's backlog is full, further connections get no answer.
                 answers = await check_vacant([endpoint] * 20, 0.1)
             assert answers == [False] * 20
@@ -284,7 +284,7 @@ def test_probes_of_silent_host_time_out_without_leaks() -> None:
 def test_name_is_refused_only_if_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(
-            asyncio.get_running_loop(), "getaddrinfo", names({"two": ["127.0.0.1", "127.0.0.2"], "none": []})
+            asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({"two": ["127.0.0.1", "127.0.0.2"], "none": []})
         )
         with socket.socket() as listening:
             listening.bind(("127.0.0.2", 0))

@@ -168,8 +168,8 @@ def test_temporary_file_of_killed_writer_is_harmless(tmp_path: Path) -> None:
 
 def test_entries_are_sorted_by_start_time_then_node(tmp_path: Path) -> None:
     ages = {node(3): 20, node(1): 30, node(2): 10, node(0): 30}
-    for made, age in ages.items():
-        Directory(tmp_path, "shop").announce(replace(ENTRY, node=made, started_at_ms=age))
+    for node_id, age in ages.items():
+        Directory(tmp_path, "shop").announce(replace(ENTRY, node=node_id, started_at_ms=age))
     assert [entry.node for entry in Directory(tmp_path, "shop").entries()] == [node(2), node(3), node(0), node(1)]
 
 
@@ -188,13 +188,13 @@ def test_only_changed_entries_are_read_again(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(json, "loads", loads)
     assert reader.entries() == [one, other] == reader.entries()
     assert len(opened) == 2
-    again = replace(other, boot=other.boot + 1)
-    announcer.announce(again)
-    assert reader.entries() == [one, again]
-    announcer.remove_stale(again)
+    restarted = replace(other, boot=other.boot + 1)
+    announcer.announce(restarted)
+    assert reader.entries() == [one, restarted]
+    announcer.remove_stale(restarted)
     assert reader.entries() == [one]
-    announcer.announce(again)
-    assert reader.entries() == [one, again]
+    announcer.announce(restarted)
+    assert reader.entries() == [one, restarted]
 
 
 def test_clusters_have_separate_entries(tmp_path: Path) -> None:

@@ -26,8 +26,8 @@ class Host:
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.session, self.temporary = folder / "run", folder / "tmp"
         self._monkeypatch = monkeypatch
-        for made in (self.session, self.temporary):
-            made.mkdir()
+        for directory in (self.session, self.temporary):
+            directory.mkdir()
         monkeypatch.delenv("ZHERO_RUNTIME_DIR")
         monkeypatch.setattr(tempfile, "tempdir", str(self.temporary))
         monkeypatch.setattr("zhero.cluster.directory.FIXED", ())

@@ -40,14 +40,14 @@ def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
 def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     own, other, third = (make_key_file(tmp_path / name) for name in "abc")
     (tmp_path / "allow").write_text(f"# web\n{own} web-1\n\n{other}\n")
-    it = read_identity(tmp_path / "a", (str(tmp_path / "allow"), third, third))
-    assert [public_text(public) for public in it.allowed] == [own, other, third]
-    assert public_text(it.public) == own
-    assert zmq.curve_public(it.secret) == it.public
-    assert repr(it) == f"({own}, 3 allowed)"
-    ring = it.keyring()
+    identity = read_identity(tmp_path / "a", (str(tmp_path / "allow"), third, third))
+    assert [public_text(public) for public in identity.allowed] == [own, other, third]
+    assert public_text(identity.public) == own
+    assert zmq.curve_public(identity.secret) == identity.public
+    assert repr(identity) == f"({own}, 3 allowed)"
+    ring = identity.keyring()
     assert ring.is_per_node
-    assert ring.keys[0].server_public == it.public
+    assert ring.keys[0].server_public == identity.public
     assert [len(mark) for mark in ring.marks] == [20] * 3
     assert set(ring.allowed.values()) == set(ring.marks)
 
@@ -56,17 +56,17 @@ def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
     own, other = (make_key_file(tmp_path / name) for name in "ab")
     one, two = (read_identity(tmp_path / name, (own, other)) for name in "ab")
     ring = one.keyring()
-    mine, theirs = new_id(one.prefix), new_id(two.prefix)
-    assert len(mine) == 16
-    assert mine != new_id(one.prefix)
-    assert ring.is_authorized(mine, ring.mark)
-    assert not ring.is_authorized(theirs, ring.mark)
-    assert not ring.is_authorized(theirs, "")
-    assert ring.is_authorized(theirs, ring.mark_of(theirs, "what others say"))
-    assert ring.mark_of(theirs, "") == prefix_of(two.public).hex() == two.keyring().mark
+    own_id, other_id = new_id(one.prefix), new_id(two.prefix)
+    assert len(own_id) == 16
+    assert own_id != new_id(one.prefix)
+    assert ring.is_authorized(own_id, ring.mark)
+    assert not ring.is_authorized(other_id, ring.mark)
+    assert not ring.is_authorized(other_id, "")
+    assert ring.is_authorized(other_id, ring.mark_of(other_id, "what others say"))
+    assert ring.mark_of(other_id, "") == prefix_of(two.public).hex() == two.keyring().mark
     shared = Keyring((keys_of(generate(), "shop"),))
     assert shared.is_authorized(NodeId(bytes(16)), "")
-    assert shared.mark_of(theirs, "claimed") == "claimed"
+    assert shared.mark_of(other_id, "claimed") == "claimed"
 
 
 @pytest.mark.parametrize(

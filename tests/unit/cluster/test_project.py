@@ -12,7 +12,9 @@ import pytest
 from zhero.cluster.project import DeploymentPaths, Project, cluster_name, deployment_of, find_project
 from zhero.errors import ConfigError
 
-TELL = "from zhero.settings.resolve import resolve; it = resolve().as_cluster(); print(it.name, bool(it.doubt))"
+PRINT_CLUSTER = (
+    "from zhero.settings.resolve import resolve; it = resolve().as_cluster(); print(it.name, bool(it.doubt))"
+)
 
 
 def release(site: Path, name: str, *, file: str = "pyproject.toml") -> Path:
@@ -48,18 +50,18 @@ def cluster_in(folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 def test_all_releases_of_a_project_share_one_cluster(
     releases: tuple[str, str], current: str | None, site: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = tmp_path / "srv"
-    old, new = (release(place, name) for name in releases)
+    root = tmp_path / "srv"
+    old, new = (release(root, name) for name in releases)
     names: set[str] = set()
     for folder in (old, new):  # the old release keeps running after the link has moved
         if current is not None:
-            link(place / current, folder)
-            names.add(cluster_in(place / current, monkeypatch))
+            link(root / current, folder)
+            names.add(cluster_in(root / current, monkeypatch))
         names |= {cluster_in(folder, monkeypatch) for folder in (old, new)}
     assert len(names) == 1
     found = deployment_of(old)
-    assert found.path == place / site
-    assert found.root == place
+    assert found.path == root / site
+    assert found.root == root
     assert found.releases == (old, new)
 
 
@@ -96,7 +98,7 @@ def test_former_cluster_names_cover_all_releases(tmp_path: Path, monkeypatch: py
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))
     monkeypatch.chdir(new)
     project = find_project()
-    assert project.former_clusters("web") == tuple((it, cluster_name("web", it)) for it in (new, old))
+    assert project.former_clusters("web") == tuple((folder, cluster_name("web", folder)) for folder in (new, old))
     assert project.former_clusters(None) == ((new, cluster_name("18", new)), (old, cluster_name("17", old)))
     monkeypatch.chdir(release(tmp_path, "elsewhere"))
     assert find_project().former_clusters("web") == ()  # its name has never changed
@@ -114,7 +116,7 @@ def test_deleted_working_directory_is_a_clear_error(tmp_path: Path, monkeypatch:
 # --- programs that start in "/" ---------------------------------------------------------------------------------------
 
 
-def told(*command: str | Path, cwd: str | Path = "/", **variables: str) -> tuple[str, bool]:
+def cluster_of_program(*command: str | Path, cwd: str | Path = "/", **variables: str) -> tuple[str, bool]:
     """Run a program, and return its cluster name and whether that name is a guess."""
     environment = {**os.environ, **variables}
     shown = subprocess.run(
@@ -126,44 +128,49 @@ def told(*command: str | Path, cwd: str | Path = "/", **variables: str) -> tuple
 
 def program(folder: Path, name: str = "main.py") -> Path:
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / name).write_text(TELL)
+    (folder / name).write_text(PRINT_CLUSTER)
     return folder / name
 
 
 def test_service_in_root_is_identified_by_its_main_file(tmp_path: Path) -> None:
     shop, blog = program(tmp_path / "shop"), program(tmp_path / "blog")
-    assert told(shop) == (cluster_name("shop", shop.parent), False)
-    assert told(blog) == (cluster_name("blog", blog.parent), False)
-    assert told(shop) == told(shop, cwd=shop.parent)  # as when started from a shell in that directory
+    assert cluster_of_program(shop) == (cluster_name("shop", shop.parent), False)
+    assert cluster_of_program(blog) == (cluster_name("blog", blog.parent), False)
+    assert cluster_of_program(shop) == cluster_of_program(
+        shop, cwd=shop.parent
+    )  # as when started from a shell in that directory
 
 
 def test_service_in_root_uses_project_above_its_main_file(tmp_path: Path) -> None:
     release(tmp_path, "shop")
     main, other = program(tmp_path / "shop" / "app"), program(tmp_path / "shop" / "app" / "jobs", "__main__.py")
-    assert told(main) == told(other) == (cluster_name("shop", tmp_path / "shop"), False)
-    assert told("-m", "app.jobs", PYTHONPATH=str(tmp_path / "shop")) == told(main)
+    assert cluster_of_program(main) == cluster_of_program(other) == (cluster_name("shop", tmp_path / "shop"), False)
+    assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path / "shop")) == cluster_of_program(main)
 
 
 def test_package_run_in_root_uses_its_parent_directory(tmp_path: Path) -> None:
     program(tmp_path / "app" / "jobs", "__main__.py")
-    assert told("-m", "app.jobs", PYTHONPATH=str(tmp_path)) == (cluster_name(tmp_path.name, tmp_path), False)
+    assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path)) == (
+        cluster_name(tmp_path.name, tmp_path),
+        False,
+    )
 
 
 def test_command_in_root_is_identified_by_its_virtual_environment() -> None:
     """The main file of gunicorn or `zhero` is in a virtual environment, which is usually inside the project."""
     environment = Path(sys.prefix).resolve()
     expected = environment.parent if environment.name == ".venv" else environment
-    name, is_guess = told("-c", TELL)
+    name, is_guess = cluster_of_program("-c", PRINT_CLUSTER)
     assert not is_guess
     assert name.endswith(cluster_name("", expected)[-8:])
 
 
 def test_name_of_unidentifiable_program_is_marked_as_guess(tmp_path: Path) -> None:
-    name, is_guess = told("-c", TELL, cwd=tmp_path)
+    name, is_guess = cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path)
     assert (name, is_guess) == (cluster_name(tmp_path.name, tmp_path), True)
-    assert told(program(tmp_path), cwd=tmp_path) == (name, False)
+    assert cluster_of_program(program(tmp_path), cwd=tmp_path) == (name, False)
     (tmp_path / "zhero.toml").touch()
-    assert told("-c", TELL, cwd=tmp_path) == (name, False)
+    assert cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path) == (name, False)
 
 
 def test_find_project_returns_a_project() -> None:

@@ -67,8 +67,8 @@ def test_passphrase_gives_different_keys_per_cluster() -> None:
     ],
 )
 def test_invalid_secrets_are_rejected_with_a_reason(text: str, wrong: str | None) -> None:
-    told = unmet_requirement(text)
-    assert (told is None) if wrong is None else (told is not None and wrong in told)
+    requirement = unmet_requirement(text)
+    assert (requirement is None) if wrong is None else (requirement is not None and wrong in requirement)
 
 
 def test_repr_hides_secrets() -> None:
@@ -76,7 +76,7 @@ def test_repr_hides_secrets() -> None:
     ring = keyring_of(Secret((key,)), "shop")
     shown = f"{ring!r} {ring.keys!r} {Secret((key,))!r} {Secret((key, PHRASE))}"
     hidden = [key, PHRASE, ring.keys[0].server_secret.decode(), ring.keys[0].client_secret.decode()]
-    assert not [it for it in hidden if it in shown]
+    assert not [text for text in hidden if text in shown]
 
 
 def test_keyring_listens_with_first_secret_and_accepts_all() -> None:
@@ -102,10 +102,10 @@ def test_libzmq_without_curve_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) 
 def test_key_file_is_created_once_and_private(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
-        made = own_secret(tmp_path)
+        secret = own_secret(tmp_path)
     finally:
         os.umask(before)
-    assert own_secret(tmp_path) == made
+    assert own_secret(tmp_path) == secret
     assert (tmp_path / KEY_FILE).stat().st_mode & 0o777 == 0o600
     assert os.listdir(tmp_path) == [KEY_FILE]
 
@@ -119,14 +119,14 @@ def test_concurrent_processes_agree_on_one_key(tmp_path: Path) -> None:
     try:
         for child in children:
             child.stdin.close()
-        told = [child.stdout.read() for child in children]
+        outputs = [child.stdout.read() for child in children]
     finally:
         for child in children:
             child.kill()
             child.wait()
             child.stdout.close()
-    assert len(set(told)) == 1
-    assert told[0].startswith(PREFIX)
+    assert len(set(outputs)) == 1
+    assert outputs[0].startswith(PREFIX)
     assert os.listdir(tmp_path) == [KEY_FILE]
 
 
@@ -167,23 +167,23 @@ def test_keygen_writes_a_private_secret_file(tmp_path: Path, capsys: pytest.Capt
 def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "secret"
     make_secret_file(file)
-    for mode, told in ((0o600, 0), (0o444, 1)):
+    for mode, warning_count in ((0o600, 0), (0o444, 1)):
         file.chmod(mode)
         node = Node([], cluster="auth-test", secret_file=file)
         node.start()
         node.stop()
-        assert len([text for text in caplog.messages if "can be read by others" in text]) == told
+        assert len([text for text in caplog.messages if "can be read by others" in text]) == warning_count
 
 
 def test_running_node_restores_and_refreshes_the_key_file(tmp_path: Path) -> None:
-    mine, file = own_secret(tmp_path), tmp_path / KEY_FILE
+    secret, file = own_secret(tmp_path), tmp_path / KEY_FILE
     file.unlink()
-    refresh_key_file(tmp_path, mine)
-    assert own_secret(tmp_path) == mine
+    refresh_key_file(tmp_path, secret)
+    assert own_secret(tmp_path) == secret
     os.utime(file, (0, 0))
-    refresh_key_file(tmp_path, mine)
+    refresh_key_file(tmp_path, secret)
     assert time.time() - file.stat().st_mtime < 60
     file.unlink()
     own_secret(tmp_path)
     with pytest.raises(RuntimeDirInvalid, match="differs from"):
-        refresh_key_file(tmp_path, mine)
+        refresh_key_file(tmp_path, secret)

@@ -27,10 +27,10 @@ def entry(number: int, endpoint: str) -> NodeEntry:
 
 
 def listener(host: str = "127.0.0.1") -> tuple[socket.socket, str]:
-    made = socket.socket()
-    made.bind((host, 0))
-    made.listen()
-    return made, f"tcp://{host}:{made.getsockname()[1]}"
+    sock = socket.socket()
+    sock.bind((host, 0))
+    sock.listen()
+    return sock, f"tcp://{host}:{sock.getsockname()[1]}"
 
 
 def write(root: Path, *entries: NodeEntry) -> LocalDiscovery:
@@ -58,17 +58,17 @@ def test_entries_of_dead_nodes_are_removed(own_runtime_dir: Path) -> None:
     with alive:
         directory = write(own_runtime_dir, entry(1, gone), entry(2, endpoint))
         assert asyncio.run(seeds(directory).refresh(())) == [endpoint]
-        assert [it.name for it in directory.entries()] == ["node-2"]
+        assert [item.name for item in directory.entries()] == ["node-2"]
 
 
 def test_known_members_are_not_probed(own_runtime_dir: Path) -> None:
     dead, gone = listener()
     dead.close()
     directory = write(own_runtime_dir, entry(1, gone))
-    look = seeds(directory).refresh
-    assert asyncio.run(look({(NodeId((1).to_bytes(16)), 5)})) == []
+    refresh = seeds(directory).refresh
+    assert asyncio.run(refresh({(NodeId((1).to_bytes(16)), 5)})) == []
     assert len(directory.entries()) == 1
-    assert asyncio.run(look({(NodeId((1).to_bytes(16)), 4)})) == []  # only an earlier start of this node is known
+    assert asyncio.run(refresh({(NodeId((1).to_bytes(16)), 4)})) == []  # only an earlier start of this node is known
     assert directory.entries() == []
 
 
@@ -83,32 +83,32 @@ def test_probing_stops_at_first_batch_with_a_live_node(own_runtime_dir: Path, mo
     monkeypatch.setattr(module, "check_vacant", all_vacant)
     endpoints = [f"tcp://127.0.0.1:{port}" for port in range(1, 31)]
     directory = write(own_runtime_dir, *(entry(port, f"tcp://127.0.0.1:{port}") for port in range(1, 31)))
-    look = seeds(directory).refresh
-    found = asyncio.run(look(()))
+    refresh = seeds(directory).refresh
+    found = asyncio.run(refresh(()))
     assert found[: module.OLDEST_COUNT] == [alive, *endpoints[module.PROBE_BATCH_COUNT :]][: module.OLDEST_COUNT]
     assert len(set(found)) == module.OLDEST_COUNT + module.RANDOM_COUNT
     assert tried == endpoints[: module.PROBE_BATCH_COUNT]
-    assert asyncio.run(look(())) == [alive]  # the others are all dead, so all are probed and removed
+    assert asyncio.run(refresh(())) == [alive]  # the others are all dead, so all are probed and removed
     assert sorted(tried) == sorted(endpoints)
-    assert [it.endpoint for it in directory.entries()] == [alive]
+    assert [item.endpoint for item in directory.entries()] == [alive]
 
 
 def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(1, endpoint))  # its boot is 5
-        for boot, has_elder in ((4, False), (6, True)):
-            mine = seeds(directory, boot=boot)
-            asyncio.run(mine.refresh(()))
-            assert mine.has_older_local_node is has_elder
-    mine = seeds(directory, boot=6)
-    asyncio.run(mine.refresh(()))
-    assert not mine.has_older_local_node, "the older node has exited"
+        for boot, expects_older in ((4, False), (6, True)):
+            own_seeds = seeds(directory, boot=boot)
+            asyncio.run(own_seeds.refresh(()))
+            assert own_seeds.has_older_local_node is expects_older
+    own_seeds = seeds(directory, boot=6)
+    asyncio.run(own_seeds.refresh(()))
+    assert not own_seeds.has_older_local_node, "the older node has exited"
 
 
-@pytest.mark.parametrize("is_elder", [True, False])
+@pytest.mark.parametrize("is_older", [True, False])
 def test_first_refresh_ends_when_an_older_node_answers(
-    is_elder: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+    is_older: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow, alive = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 
@@ -119,10 +119,10 @@ def test_first_refresh_ends_when_an_older_node_answers(
 
     monkeypatch.setattr(addresses, "is_vacant", is_vacant)
     monkeypatch.setattr(addresses, "STRAGGLERS_S", 0)
-    mine = seeds(write(own_runtime_dir, entry(1, slow), entry(2, alive)), boot=6 if is_elder else 4)
-    assert asyncio.run(mine.refresh(())) == ([slow, alive] if is_elder else [alive])
-    assert mine.has_older_local_node is is_elder
-    assert asyncio.run(mine.refresh(())) == [alive]
+    own_seeds = seeds(write(own_runtime_dir, entry(1, slow), entry(2, alive)), boot=6 if is_older else 4)
+    assert asyncio.run(own_seeds.refresh(())) == ([slow, alive] if is_older else [alive])
+    assert own_seeds.has_older_local_node is is_older
+    assert asyncio.run(own_seeds.refresh(())) == [alive]
 
 
 def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: Path) -> None:
@@ -165,7 +165,9 @@ def test_seed_name_keeps_last_addresses_while_lookup_fails(
         assert await named.refresh(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
 
     asyncio.run(main())
-    assert [it.levelname for it in caplog.records].count("WARNING") == 1  # when it stopped resolving, not at the start
+    assert [item.levelname for item in caplog.records].count(
+        "WARNING"
+    ) == 1  # when it stopped resolving, not at the start
 
 
 def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:
@@ -179,4 +181,4 @@ def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     monkeypatch.setattr("zhero.cluster.seeds.UNRESOLVED_WARN_S", 0.0)
     asyncio.run(look_twice())
-    assert [it.levelname for it in caplog.records] == ["WARNING"]
+    assert [item.levelname for item in caplog.records] == ["WARNING"]

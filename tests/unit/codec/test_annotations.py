@@ -117,7 +117,7 @@ def adapter(hint: Any) -> Any:
     return found
 
 
-def returned(hint: Any, value: Any) -> Any:
+def round_trip(hint: Any, value: Any) -> Any:
     """Return the value after a round trip through its adapter and the codec."""
     made = adapter(hint)
     return made.load(decode(encode(made.dump(value), "params")))
@@ -164,16 +164,16 @@ def test_annotated_value_round_trips_through_plain_data(hint: Any, value: Any, p
     sent = adapter(hint).dump(value)
     assert sent == plain
     assert type(decode(encode(sent, "params"))) is type(plain)
-    back = returned(hint, value)
-    assert back == value
-    assert type(back) is type(value)
+    decoded = round_trip(hint, value)
+    assert decoded == value
+    assert type(decoded) is type(value)
 
 
 def test_recursive_dataclass_round_trips() -> None:
-    back = returned(Order, ORDER)
-    assert back == ORDER
-    assert (type(back.parent), type(back.items[0]), type(back.file)) == (Order, Item, type(Path()))
-    assert back.total == Decimal("1.10")
+    decoded = round_trip(Order, ORDER)
+    assert decoded == ORDER
+    assert (type(decoded.parent), type(decoded.items[0]), type(decoded.file)) == (Order, Item, type(Path()))
+    assert decoded.total == Decimal("1.10")
 
 
 @pytest.mark.parametrize(
@@ -204,11 +204,11 @@ def test_natively_supported_type_needs_no_adapter(hint: Any) -> None:
     ids=str,
 )
 def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, value: Any) -> None:
-    assert returned(hint, given) == value
+    assert round_trip(hint, given) == value
 
 
 @pytest.mark.parametrize(
-    ("hint", "value", "told"),
+    ("hint", "value", "expected"),
     [
         (Colour, "green", "params: no member of Colour has this value; valid values are 'red', 'blue'"),
         (Path, 5, "params: expected a path or a string, got int"),
@@ -236,16 +236,16 @@ def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, valu
     ],
     ids=str,
 )
-def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, told: str) -> None:
+def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, expected: str) -> None:
     with pytest.raises(AnnotationMismatch) as caught:
-        returned(hint, value)
-    begin, _, end = told.partition(".*")
+        round_trip(hint, value)
+    begin, _, end = expected.partition(".*")
     assert caught.value.describe("params").startswith(begin)
     assert end in caught.value.describe("params")
 
 
 def test_unresolvable_annotation_still_passes_plain_data() -> None:
-    assert returned("Missing", [1]) == [1]
+    assert round_trip("Missing", [1]) == [1]
 
 
 # --- optional third-party libraries -----------------------------------------------------------------------------------
@@ -255,13 +255,13 @@ def test_attrs_class_round_trips() -> None:
     attrs = pytest.importorskip("attrs")
     made = attrs.make_class("Made", {"_hidden": attrs.field(type=Colour), "n": attrs.field(type=int, default=1)})
     assert adapter(made).dump(made(hidden=Colour.RED)) == {"hidden": "red", "n": 1}
-    assert returned(made, made(hidden=Colour.RED)) == made(hidden=Colour.RED)
+    assert round_trip(made, made(hidden=Colour.RED)) == made(hidden=Colour.RED)
 
 
 def test_msgspec_struct_round_trips() -> None:
     msgspec = pytest.importorskip("msgspec")
     made = msgspec.defstruct("Made", [("colour", Colour), ("n", int, 1)])
-    assert returned(made, made(Colour.RED)) == made(Colour.RED)
+    assert round_trip(made, made(Colour.RED)) == made(Colour.RED)
 
 
 def test_pydantic_model_round_trips() -> None:
@@ -284,9 +284,9 @@ def test_pydantic_model_round_trips() -> None:
         (list[one], [value]),
         (dict[str, one | other], {"a": value, "b": other()}),
     ):
-        assert returned(hint, given) == given
+        assert round_trip(hint, given) == given
     assert adapter(one).dump(value)["secret"] == "hunter2"
-    assert returned(other, {"size": "5"}) == other(size=5)
+    assert round_trip(other, {"size": "5"}) == other(size=5)
 
 
 def test_pydantic_error_names_the_field_but_not_the_value() -> None:
@@ -304,5 +304,5 @@ def test_optional_libraries_are_not_imported(monkeypatch: pytest.MonkeyPatch) ->
     for name in ("pydantic", "attrs", "attr", "msgspec"):
         monkeypatch.setitem(sys.modules, name, None)  # an import raises
         monkeypatch.delitem(sys.modules, name)
-    assert returned(Item, ITEM) == ITEM
+    assert round_trip(Item, ITEM) == ITEM
     assert not {"pydantic", "attrs", "attr", "msgspec"} & sys.modules.keys()

@@ -178,7 +178,7 @@ ME = Incarnation(NodeId(bytes(range(16))), 1_800_000_000_000, 1)
 PEER = Incarnation(NodeId(b"\xff" * 16), 1_800_000_000_001, 0)
 JOB = JobId(0x0123456789ABCDEF << 64 | 1)
 MEMBER = MemberInfo(ME, "web-1", "tcp://127.0.0.1:7040", 4711, "0.1.0", "tcp://127.0.0.1:7041")
-RUMOUR = MemberUpdate(MEMBER, MemberState.SUSPECT, 3, 2)
+MEMBER_UPDATE = MemberUpdate(MEMBER, MemberState.SUSPECT, 3, 2)
 FAILURE = Failure("ValueError", "no such user: Jürgen", "Traceback ...")
 OUTCOME = Outcome(Status.SUCCEEDED, b"\xa2ok")
 JOB_INFO = JobInfo(
@@ -225,14 +225,14 @@ HEADER = Header(
         STEP,
     )
 )
-STREAM = ShardId("delayed", PEER, 7)
+SHARD_ID = ShardId("delayed", PEER, 7)
 RUN = Run(JOB, HEADER, b"\x80", 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
-LOT = AssignmentBatch([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
+BATCH = AssignmentBatch([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
 REPORT = RunReport(JOB, 2, Disposition.RETRY, Outcome(Status.FAILED, b"", FAILURE), 5_000, True)
 RECORD = JobRecord(
     JOB, HEADER, b"\x80", 1_800_000_000_100, JobState.ASSIGNED, 2, 1, ME, 0, 0, True, JobId(9), PEER, OUTCOME, True, 1
 )
-PACE = RateLimiterState("send_email(to)", b"\xa0", 1_800_000_000_500)
+LIMITER_STATE = RateLimiterState("send_email(to)", b"\xa0", 1_800_000_000_500)
 CHUNK = Chunk(
     headers=[HEADER],
     ready=[(JobId(1), bytes(16) + b"\x80")],
@@ -253,7 +253,7 @@ CHUNK = Chunk(
     keyed_ids=[(JobId(7), 1_800_000_000_400)],
     tombstones=[(JobId(10), 1_800_000_060_400)],
     epoch=3,
-    limiter_states=[PACE],
+    limiter_states=[LIMITER_STATE],
 )
 
 CALLS: list[Call] = [
@@ -327,8 +327,8 @@ MESSAGES: list[Message] = [
     IndirectPong(6, PEER, True),
     IndirectProbe(7, PEER),
     IndirectProbeResult(7, PEER, False),
-    MemberUpdates([RUMOUR]),
-    SyncMembers([RUMOUR, MemberUpdate(MEMBER, MemberState.LEFT, 0, 1)], True),
+    MemberUpdates([MEMBER_UPDATE]),
+    SyncMembers([MEMBER_UPDATE, MemberUpdate(MEMBER, MemberState.LEFT, 0, 1)], True),
     GetTaskTable(),
     TaskTable(
         [
@@ -343,35 +343,35 @@ MESSAGES: list[Message] = [
     PeerRequest(8, CALLS[-2]),
     PeerResponse(8, ANSWERS[0], True),
     IdentityInUse(MEMBER),
-    StartReplica(STREAM, 41, 1_800_000_000_500),
-    SnapshotChunk(STREAM, CHUNK, True),
-    AppendEntries(STREAM, 42, [Assigned([JOB], ME, [PACE]), Due([])]),
-    ReplicaAck(STREAM, 43),
-    BackupList(STREAM, [ME, PEER]),
-    DropReplica(STREAM),
-    ReplicaPosition(STREAM, 43),
-    QueryAssignments(9, STREAM, 41),
+    StartReplica(SHARD_ID, 41, 1_800_000_000_500),
+    SnapshotChunk(SHARD_ID, CHUNK, True),
+    AppendEntries(SHARD_ID, 42, [Assigned([JOB], ME, [LIMITER_STATE]), Due([])]),
+    ReplicaAck(SHARD_ID, 43),
+    BackupList(SHARD_ID, [ME, PEER]),
+    DropReplica(SHARD_ID),
+    ReplicaPosition(SHARD_ID, 43),
+    QueryAssignments(9, SHARD_ID, 41),
     ActiveAssignments(
         9, [ActiveAssignment(RUN, True, REPORT), ActiveAssignment(RUN, False)], ShardId("own", ME, 1), True
     ),
-    ShardMoved(STREAM, ShardId("delayed", ME, 8)),
-    OwnerAnnouncement(STREAM),
-    HandoffChunk(STREAM, CHUNK, False, 1_800_000_000_500, 12),
-    HandoffAccepted(STREAM, ShardId("delayed", ME, 8)),
-    HandoffRefused(STREAM),
-    AssignJobs(STREAM, [LOT], True, 12),
-    RunsStarted(STREAM, [JOB], [Progress(40, 200, "page 40")]),
-    RunsFinished(STREAM, [REPORT], 2),
-    ReturnJobs(STREAM, [JOB], None),
-    ReportsAcked(STREAM, [JOB]),
-    RecallJobs(STREAM, [JOB]),
-    CannotStop(STREAM, JOB),
+    ShardMoved(SHARD_ID, ShardId("delayed", ME, 8)),
+    OwnerAnnouncement(SHARD_ID),
+    HandoffChunk(SHARD_ID, CHUNK, False, 1_800_000_000_500, 12),
+    HandoffAccepted(SHARD_ID, ShardId("delayed", ME, 8)),
+    HandoffRefused(SHARD_ID),
+    AssignJobs(SHARD_ID, [BATCH], True, 12),
+    RunsStarted(SHARD_ID, [JOB], [Progress(40, 200, "page 40")]),
+    RunsFinished(SHARD_ID, [REPORT], 2),
+    ReturnJobs(SHARD_ID, [JOB], None),
+    ReportsAcked(SHARD_ID, [JOB]),
+    RecallJobs(SHARD_ID, [JOB]),
+    CannotStop(SHARD_ID, JOB),
     WindowUpdate(3),
     NoWork(),
     WorkAvailable(),
-    CheckAssignments(STREAM, [JOB]),
-    AssignmentsMissing(STREAM, [JOB]),
-    RunsObsolete(STREAM, [JOB]),
+    CheckAssignments(SHARD_ID, [JOB]),
+    AssignmentsMissing(SHARD_ID, [JOB]),
+    RunsObsolete(SHARD_ID, [JOB]),
 ]
 ENTRIES: list[Entry] = [
     Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True),
@@ -382,7 +382,7 @@ ENTRIES: list[Entry] = [
     Adopted([JOB], [2], PEER),
     Done([JOB], [OUTCOME], 1_800_000_000_400),
     Replaced(JOB, b"\x81\xa2to\xa3bob", 1_800_000_030_100),
-    RetryAt(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_005_400, True, [PACE]),
+    RetryAt(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_005_400, True, [LIMITER_STATE]),
     DeadLettered(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_000_400),
     CancelRequested(JOB),
     CheckpointSaved(JOB, b"\x81\xa4page\x28"),
@@ -392,7 +392,7 @@ ENTRIES: list[Entry] = [
     ScheduleSet("tick", 1_000, True, 12, 1_800_000_001_000, "0 9 * * mon UTC"),
     ScheduleStopped("tick"),
     ScheduleAdvanced(Header("tick"), JobId(5), 13, 1_800_000_001_000, 1_800_000_002_000),
-    Imported(STREAM, CHUNK),
+    Imported(SHARD_ID, CHUNK),
     Moved([JOB]),
     PrimaryRejoined(ME),
     WorkerRejoined(PEER, ME),
@@ -402,7 +402,7 @@ SAMPLES: dict[type, Message] = {
     **{type(call): ClientRequest(1, call) for call in CALLS},
     **{type(answer): ClientResponse(1, answer) for answer in ANSWERS},
     **{type(message): message for message in MESSAGES},
-    **{type(entry): AppendEntries(STREAM, 44, [entry]) for entry in ENTRIES},
+    **{type(entry): AppendEntries(SHARD_ID, 44, [entry]) for entry in ENTRIES},
 }
 HELLO = Frame(ME, PEER, [Hello()])
 
@@ -466,14 +466,14 @@ def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
     elif isinstance(message, AppendEntries) and not path.name.startswith("23_"):
         kind = type(message.entries[0])
     assert path.name.startswith(f"{TYPE_IDS[kind]:02}_{kind.__name__}.")
-    assert grew_from(unpackb(golden[3:]), row_of(frame))
+    assert extends(unpackb(golden[3:]), row_of(frame))
 
 
-def grew_from(earlier: Any, row: Any) -> bool:
+def extends(earlier: Any, row: Any) -> bool:
     """Return whether `row` has all values of `earlier`, and differs only by fields added at the ends of arrays."""
     if not isinstance(earlier, list) or not isinstance(row, list):
         return bool(earlier == row)
-    return len(earlier) <= len(row) and all(map(grew_from, earlier, row))
+    return len(earlier) <= len(row) and all(map(extends, earlier, row))
 
 
 # --- layout -------------------------------------------------------------------------------------------------------
@@ -543,9 +543,9 @@ def test_lone_surrogates_are_sent_escaped() -> None:
 # --- lists of jobs ------------------------------------------------------------------------------------------------
 
 
-def runs_of(jobs: list[JobId]) -> bytes:
+def encoded_ids(jobs: list[JobId]) -> bytes:
     """Check that the ids round-trip, and return their encoded form."""
-    message = ReportsAcked(STREAM, jobs)
+    message = ReportsAcked(SHARD_ID, jobs)
     sent: bytes = row_of(Frame(ME, PEER, [message]))[3][0][2]
     assert wire.decode(wire.encode(Frame(ME, PEER, [message]), TAG), TAG).messages == [message]
     return sent
@@ -553,54 +553,56 @@ def runs_of(jobs: list[JobId]) -> bytes:
 
 def test_consecutive_ids_are_run_length_encoded() -> None:
     first = 7 << 64
-    row = [JobId(first + place) for place in range(RUN_MAX_COUNT + 2)]
-    assert runs_of(row) == row[0].to_bytes(16) + bytes([RUN_MAX_COUNT - 1]) + row[RUN_MAX_COUNT].to_bytes(16) + b"\x01"
-    assert runs_of(row[:1]) == row[0].to_bytes(16) + b"\x00"
-    assert runs_of([]) == b""
+    row = [JobId(first + index) for index in range(RUN_MAX_COUNT + 2)]
+    assert (
+        encoded_ids(row) == row[0].to_bytes(16) + bytes([RUN_MAX_COUNT - 1]) + row[RUN_MAX_COUNT].to_bytes(16) + b"\x01"
+    )
+    assert encoded_ids(row[:1]) == row[0].to_bytes(16) + b"\x00"
+    assert encoded_ids([]) == b""
 
 
 def test_ids_in_any_order_round_trip() -> None:
     for jobs in ([5, 4, 3], [3, 5, 4], [3, 3], [1, 2, 4], [2**128 - 2, 2**128 - 1]):
-        assert len(runs_of([JobId(job) for job in jobs])) == 17 * (1 if jobs[0] > 5 else len(jobs))
+        assert len(encoded_ids([JobId(job) for job in jobs])) == 17 * (1 if jobs[0] > 5 else len(jobs))
 
 
 def test_id_range_beyond_128_bits_is_rejected() -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
-        wire.encode(Frame(ME, PEER, [ReportsAcked(STREAM, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
+        wire.encode(Frame(ME, PEER, [ReportsAcked(SHARD_ID, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
 
 
 def test_column_of_equal_values_is_sent_once() -> None:
-    reports = [RunReport(JobId(place), 1, Disposition.DONE, OUTCOME) for place in range(1, 31)]
-    table = row_of(Frame(ME, PEER, [RunsFinished(STREAM, reports, None)]))[3][0][2]
+    reports = [RunReport(JobId(index), 1, Disposition.DONE, OUTCOME) for index in range(1, 31)]
+    table = row_of(Frame(ME, PEER, [RunsFinished(SHARD_ID, reports, None)]))[3][0][2]
     assert [len(column) for column in table[1:]] == [1, 1, 1, 1, 1]
     reports[7].attempt = 2
-    frame = Frame(ME, PEER, [RunsFinished(STREAM, reports, None)])
+    frame = Frame(ME, PEER, [RunsFinished(SHARD_ID, reports, None)])
     assert [len(column) for column in row_of(frame)[3][0][2][1:]] == [30, 1, 1, 1, 1]
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 def test_equal_arguments_are_sent_for_each_job() -> None:
-    jobs = [(JobId(place), b"\x80") for place in range(1, 4)]
-    table = row_of(Frame(ME, PEER, [AppendEntries(STREAM, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
+    jobs = [(JobId(index), b"\x80") for index in range(1, 4)]
+    table = row_of(Frame(ME, PEER, [AppendEntries(SHARD_ID, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
     assert table[1] == [b"\x80"] * 3
 
 
 def test_consecutive_equal_outcomes_are_sent_once() -> None:
-    jobs = [JobId(place) for place in range(1, 6)]
+    jobs = [JobId(index) for index in range(1, 6)]
     outcomes = [OUTCOME, OUTCOME, Outcome(Status.CANCELLED), OUTCOME, OUTCOME]
-    frame = Frame(ME, PEER, [AppendEntries(STREAM, 1, [Done(jobs, outcomes, 1)])])
-    assert [it is None for it in row_of(frame)[3][0][3][0][2]] == [False, True, False, False, True]
+    frame = Frame(ME, PEER, [AppendEntries(SHARD_ID, 1, [Done(jobs, outcomes, 1)])])
+    assert [cell is None for cell in row_of(frame)[3][0][3][0][2]] == [False, True, False, False, True]
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 def test_tables_allow_extra_and_missing_optional_columns() -> None:
-    frame = Frame(ME, PEER, [RunsFinished(STREAM, [REPORT, REPORT], 3)])
+    frame = Frame(ME, PEER, [RunsFinished(SHARD_ID, [REPORT, REPORT], 3)])
     row = row_of(frame)
     row[3][0][2].append(["a column", "of a later version"])
     assert wire.decode(bytes_of(row), TAG) == frame
     del row[3][0][2][4:]  # Drop the delay and the later columns, which have defaults.
     assert wire.decode(bytes_of(row), TAG).messages == [
-        RunsFinished(STREAM, [replace(REPORT, delay_ms=0, pauses_limits=False)] * 2, 3)
+        RunsFinished(SHARD_ID, [replace(REPORT, delay_ms=0, pauses_limits=False)] * 2, 3)
     ]
     del row[3][0][2][3:]
     with pytest.raises(wire.WireInvalid, match="RunReport: expected a table"):
@@ -705,73 +707,73 @@ def test_malformed_bytes_are_rejected(data: bytes) -> None:
         wire.decode(data, TAG)
 
 
-def put(*places: int, value: Any) -> Callable[[list[Any]], None]:
+def set_field(*path: int, value: Any) -> Callable[[list[Any]], None]:
     """Return a function that sets a value at this index path in the first message. Index 0 is the type number."""
 
     def change(row: list[Any]) -> None:
         inner = row[3][0]
-        for place in places[:-1]:
-            inner = inner[place]
-        inner[places[-1]] = value
+        for index in path[:-1]:
+            inner = inner[index]
+        inner[path[-1]] = value
 
     return change
 
 
 ENQUEUE, ENDED, LISTED = ClientRequest(1, CALLS[0]), ClientResponse(1, ANSWERS[3]), ClientResponse(1, ANSWERS[4])
 STATS, REFUSED = ClientResponse(1, ANSWERS[6]), ClientResponse(1, ANSWERS[0])
-DONE = AppendEntries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_000_400)])
+DONE = AppendEntries(SHARD_ID, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_000_400)])
 
 
 @pytest.mark.parametrize(
     ("message", "change", "where"),
     [
-        (ENQUEUE, put(0, value=99), "unknown type id"),
-        (ENQUEUE, put(0, value=32), "unknown type id"),  # A call is not a message.
-        (ENQUEUE, put(0, value="1"), "unknown type id"),
-        (ENQUEUE, put(0, value=True), "unknown type id"),
-        (ENQUEUE, put(0, value=[]), "unknown type id"),
-        (ENQUEUE, put(2, 0, value=65), "ClientRequest.call: unknown type id"),  # An answer is not a call.
-        (ENQUEUE, put(1, value="1"), "ClientRequest.ref"),
-        (ENQUEUE, put(1, value=True), "ClientRequest.ref"),
-        (ENQUEUE, put(1, value=1.0), "ClientRequest.ref"),
-        (ENQUEUE, put(1, value=None), "ClientRequest.ref"),
-        (ENQUEUE, put(2, value=[]), "ClientRequest.call"),
-        (ENQUEUE, put(2, value={}), "ClientRequest.call"),
-        (ENQUEUE, put(2, value=[32]), "Enqueue"),
-        (ENQUEUE, put(2, 1, value=b"bytes"), "Enqueue.task"),
-        (ENQUEUE, put(2, 2, value={}), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, value=[b""]), "Enqueue.jobs: expected a table"),
-        (ENQUEUE, put(2, 2, 0, value=[b"j" * 16]), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, 0, value=b"j" * 16), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x20" + b"k" * 16 + b"\x00"), "invalid run of ids"),
-        (ENQUEUE, put(2, 2, 0, value=b"\xff" * 16 + b"\x01"), "invalid run of ids"),
-        (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x00"), "columns of different lengths"),
-        (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x02"), "columns of different lengths"),
-        (ENQUEUE, put(2, 2, 0, value=b""), "columns of different lengths"),
+        (ENQUEUE, set_field(0, value=99), "unknown type id"),
+        (ENQUEUE, set_field(0, value=32), "unknown type id"),  # A call is not a message.
+        (ENQUEUE, set_field(0, value="1"), "unknown type id"),
+        (ENQUEUE, set_field(0, value=True), "unknown type id"),
+        (ENQUEUE, set_field(0, value=[]), "unknown type id"),
+        (ENQUEUE, set_field(2, 0, value=65), "ClientRequest.call: unknown type id"),  # An answer is not a call.
+        (ENQUEUE, set_field(1, value="1"), "ClientRequest.ref"),
+        (ENQUEUE, set_field(1, value=True), "ClientRequest.ref"),
+        (ENQUEUE, set_field(1, value=1.0), "ClientRequest.ref"),
+        (ENQUEUE, set_field(1, value=None), "ClientRequest.ref"),
+        (ENQUEUE, set_field(2, value=[]), "ClientRequest.call"),
+        (ENQUEUE, set_field(2, value={}), "ClientRequest.call"),
+        (ENQUEUE, set_field(2, value=[32]), "Enqueue"),
+        (ENQUEUE, set_field(2, 1, value=b"bytes"), "Enqueue.task"),
+        (ENQUEUE, set_field(2, 2, value={}), "Enqueue.jobs"),
+        (ENQUEUE, set_field(2, 2, value=[b""]), "Enqueue.jobs: expected a table"),
+        (ENQUEUE, set_field(2, 2, 0, value=[b"j" * 16]), "Enqueue.jobs"),
+        (ENQUEUE, set_field(2, 2, 0, value=b"j" * 16), "Enqueue.jobs"),
+        (ENQUEUE, set_field(2, 2, 0, value=b"j" * 16 + b"\x20" + b"k" * 16 + b"\x00"), "invalid run of ids"),
+        (ENQUEUE, set_field(2, 2, 0, value=b"\xff" * 16 + b"\x01"), "invalid run of ids"),
+        (ENQUEUE, set_field(2, 2, 0, value=b"j" * 16 + b"\x00"), "columns of different lengths"),
+        (ENQUEUE, set_field(2, 2, 0, value=b"j" * 16 + b"\x02"), "columns of different lengths"),
+        (ENQUEUE, set_field(2, 2, 0, value=b""), "columns of different lengths"),
         # A column of bytes is never collapsed to one value.
-        (ENQUEUE, put(2, 2, 1, value=[b"once"]), "columns of different lengths"),
-        (ENQUEUE, put(2, 2, 1, value=None), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, 1, 1, value="text"), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 3, value="high"), "Enqueue.priority"),
-        (ENQUEUE, put(2, 4, value=1), "Enqueue.announce"),
-        (ENQUEUE, put(2, 6, value=None), "Enqueue.keyed"),
-        (REFUSED, put(2, 1, value="because"), "Refused.reason"),
-        (REFUSED, put(2, 1, value=[]), "Refused.reason"),
-        (ENDED, put(2, 2, 2, value=1), "Failure: expected an array"),
-        (ENDED, put(2, 3, value={}), "JobResult.children"),
-        (ENDED, put(2, 3, 0, value=None), "ChildResult"),
-        (ENDED, put(2, 3, 0, 0, 0, value=None), "MemberInfo.incarnation"),
-        (ENDED, put(2, 3, 0, 0, 0, value=[b"n" * 16, 1]), "MemberInfo.incarnation"),
-        (ENDED, put(2, 3, 0, 0, 0, 0, value=b"n" * 17), "MemberInfo.incarnation"),
-        (LISTED, put(2, 1, 2, 0, value="some"), "JobInfo.scope"),
-        (LISTED, put(2, 1, 3, 0, value=3), "JobInfo.state"),
-        (LISTED, put(2, 1, 3, value=["ready", "ready"]), "columns of different lengths"),
-        (LISTED, put(2, 1, 3, value=[]), "columns of different lengths"),
-        (DONE, put(3, 0, 2, value=[None, ["lost"]]), "Done.outcomes"),
-        (DONE, put(3, 0, 2, value=[["lost"], 0]), "Outcome"),
-        (STATS, put(2, 1, value=[]), "Stats.totals"),
-        (STATS, put(2, 1, value={b"enqueued": 1}), "Stats.totals"),
-        (STATS, put(2, 2, value={"task": {"enqueued": "1"}}), "Stats.tasks"),
+        (ENQUEUE, set_field(2, 2, 1, value=[b"once"]), "columns of different lengths"),
+        (ENQUEUE, set_field(2, 2, 1, value=None), "Enqueue.jobs"),
+        (ENQUEUE, set_field(2, 2, 1, 1, value="text"), "Enqueue.jobs"),
+        (ENQUEUE, set_field(2, 3, value="high"), "Enqueue.priority"),
+        (ENQUEUE, set_field(2, 4, value=1), "Enqueue.announce"),
+        (ENQUEUE, set_field(2, 6, value=None), "Enqueue.keyed"),
+        (REFUSED, set_field(2, 1, value="because"), "Refused.reason"),
+        (REFUSED, set_field(2, 1, value=[]), "Refused.reason"),
+        (ENDED, set_field(2, 2, 2, value=1), "Failure: expected an array"),
+        (ENDED, set_field(2, 3, value={}), "JobResult.children"),
+        (ENDED, set_field(2, 3, 0, value=None), "ChildResult"),
+        (ENDED, set_field(2, 3, 0, 0, 0, value=None), "MemberInfo.incarnation"),
+        (ENDED, set_field(2, 3, 0, 0, 0, value=[b"n" * 16, 1]), "MemberInfo.incarnation"),
+        (ENDED, set_field(2, 3, 0, 0, 0, 0, value=b"n" * 17), "MemberInfo.incarnation"),
+        (LISTED, set_field(2, 1, 2, 0, value="some"), "JobInfo.scope"),
+        (LISTED, set_field(2, 1, 3, 0, value=3), "JobInfo.state"),
+        (LISTED, set_field(2, 1, 3, value=["ready", "ready"]), "columns of different lengths"),
+        (LISTED, set_field(2, 1, 3, value=[]), "columns of different lengths"),
+        (DONE, set_field(3, 0, 2, value=[None, ["lost"]]), "Done.outcomes"),
+        (DONE, set_field(3, 0, 2, value=[["lost"], 0]), "Outcome"),
+        (STATS, set_field(2, 1, value=[]), "Stats.totals"),
+        (STATS, set_field(2, 1, value={b"enqueued": 1}), "Stats.totals"),
+        (STATS, set_field(2, 2, value={"task": {"enqueued": "1"}}), "Stats.tasks"),
     ],
 )
 def test_invalid_field_is_named_in_the_error(message: Message, change: Callable[[list[Any]], None], where: str) -> None:
@@ -782,12 +784,12 @@ def test_invalid_field_is_named_in_the_error(message: Message, change: Callable[
 
 
 @pytest.mark.parametrize(
-    ("place", "value"),
+    ("index", "value"),
     [(1, None), (1, []), (1, [b"short", 1, 0]), (2, 0), (2, [b"n" * 16, "1", 0]), (3, None), (3, {}), (3, [None])],
 )
-def test_invalid_frame_field_is_rejected(place: int, value: Any) -> None:
+def test_invalid_frame_field_is_rejected(index: int, value: Any) -> None:
     row = row_of(HELLO)
-    row[place] = value
+    row[index] = value
     with pytest.raises(wire.WireInvalid):
         wire.decode(bytes_of(row), TAG)
 

@@ -38,7 +38,7 @@ def nested(wrap: Callable[[Any], Any], depth: int) -> Any:
 
 # --- round trips ------------------------------------------------------------------------------------------------------
 
-KEPT: list[Any] = [
+SUPPORTED_VALUES: list[Any] = [
     None,
     *(True, False, 0, 1, -1, 2**63 - 1, -(2**63), 2**64 - 1),
     *(2**64, -(2**63) - 1, 10**100, -(10**100), 2**71, -(2**71), 2**71 - 1),
@@ -62,48 +62,50 @@ KEPT: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize("value", KEPT, ids=lambda value: repr(value)[:40])
+@pytest.mark.parametrize("value", SUPPORTED_VALUES, ids=lambda value: repr(value)[:40])
 def test_supported_value_round_trips_exactly(value: Any) -> None:
-    back = decode(encode(value, "params"))
-    assert type(back) is type(value)
-    assert repr(back) == repr(value)  # Distinguishes tuples from lists, 1 from True, -0.0 from 0.0, and NaN payloads.
+    decoded = decode(encode(value, "params"))
+    assert type(decoded) is type(value)
+    assert repr(decoded) == repr(
+        value
+    )  # Distinguishes tuples from lists, 1 from True, -0.0 from 0.0, and NaN payloads.
 
 
 @needs_zones
 @pytest.mark.parametrize("fold", [0, 1])
 def test_datetime_keeps_its_time_zone_and_fold(fold: int) -> None:
-    moment = datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo(BERLIN))
-    back = decode(encode(moment, "params"))
-    assert back.tzinfo is moment.tzinfo
-    assert back.fold == fold
-    assert back.utcoffset() == moment.utcoffset() == HOUR * (2 - fold)
+    timestamp = datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo(BERLIN))
+    decoded = decode(encode(timestamp, "params"))
+    assert decoded.tzinfo is timestamp.tzinfo
+    assert decoded.fold == fold
+    assert decoded.utcoffset() == timestamp.utcoffset() == HOUR * (2 - fold)
 
 
 @needs_zones
 def test_time_keeps_its_time_zone() -> None:
-    back = decode(encode(time(2, 30, tzinfo=ZoneInfo(BERLIN)), "params"))
-    assert back == time(2, 30, tzinfo=ZoneInfo(BERLIN))
-    assert back.tzinfo is ZoneInfo(BERLIN)
+    decoded = decode(encode(time(2, 30, tzinfo=ZoneInfo(BERLIN)), "params"))
+    assert decoded == time(2, 30, tzinfo=ZoneInfo(BERLIN))
+    assert decoded.tzinfo is ZoneInfo(BERLIN)
 
 
 @needs_zones
 def test_differing_zone_rules_preserve_the_instant() -> None:
     data = encode(datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN)), "params")
     hour_us = HOUR // timedelta(microseconds=1)
-    back = decode(data.replace(packb(2 * hour_us), packb(3 * hour_us)))
-    assert back == datetime(2026, 7, 1, 9, tzinfo=UTC)
-    assert back.utcoffset() == 3 * HOUR
+    decoded = decode(data.replace(packb(2 * hour_us), packb(3 * hour_us)))
+    assert decoded == datetime(2026, 7, 1, 9, tzinfo=UTC)
+    assert decoded.utcoffset() == 3 * HOUR
 
 
 @needs_zones
 def test_unknown_zone_preserves_the_instant() -> None:
-    moment = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN))
-    back = decode(encode(moment, "params").replace(BERLIN.encode(), b"Europe/Utopia"))
-    assert back == moment
-    assert back.tzinfo == timezone(2 * HOUR)
+    timestamp = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN))
+    decoded = decode(encode(timestamp, "params").replace(BERLIN.encode(), b"Europe/Utopia"))
+    assert decoded == timestamp
+    assert decoded.tzinfo == timezone(2 * HOUR)
 
 
-class Foreign(tzinfo):
+class ThirdPartyZone(tzinfo):
     """A third-party tzinfo with a fixed offset. An offset of zero makes it raise."""
 
     def __init__(self, offset: timedelta | None) -> None:
@@ -121,7 +123,7 @@ class Foreign(tzinfo):
         return None
 
 
-class Changing(Foreign):
+class DaylightSavingZone(ThirdPartyZone):
     """A third-party tzinfo with daylight saving time and no IANA key."""
 
     def utcoffset(self, dt: datetime | None) -> timedelta | None:
@@ -130,7 +132,7 @@ class Changing(Foreign):
 
 def test_unidentifiable_time_zone_is_rejected() -> None:
     with pytest.raises(ParamsInvalid, match=r"^params: this datetime cannot be sent: .* use a ZoneInfo"):
-        encode(datetime(2026, 7, 1, tzinfo=Changing(None)), "params")
+        encode(datetime(2026, 7, 1, tzinfo=DaylightSavingZone(None)), "params")
 
 
 @needs_zones
@@ -145,18 +147,18 @@ def test_third_party_zones_keep_daylight_saving_rules(library: str, monkeypatch:
         monkeypatch.setenv("TZ", BERLIN)
         time_of_host.tzset()
         eve = datetime(2026, 3, 28, 12, tzinfo=zones_of.tzlocal() if "local" in library else zones_of.gettz(BERLIN))
-    back = decode(encode(eve, "params"))
+    decoded = decode(encode(eve, "params"))
     monkeypatch.undo()
     time_of_host.tzset()
-    assert back == eve
-    assert back + 24 * HOUR == datetime(2026, 3, 29, 12, tzinfo=ZoneInfo(BERLIN))
+    assert decoded == eve
+    assert decoded + 24 * HOUR == datetime(2026, 3, 29, 12, tzinfo=ZoneInfo(BERLIN))
 
 
 def test_third_party_fixed_tzinfo_becomes_offset_and_name() -> None:
-    moment = datetime(2026, 7, 1, 12, tzinfo=Foreign(3 * HOUR))
-    back = decode(encode(moment, "params"))
-    assert back == moment
-    assert repr(back.tzinfo) == repr(timezone(3 * HOUR, "FOREIGN"))
+    timestamp = datetime(2026, 7, 1, 12, tzinfo=ThirdPartyZone(3 * HOUR))
+    decoded = decode(encode(timestamp, "params"))
+    assert decoded == timestamp
+    assert repr(decoded.tzinfo) == repr(timezone(3 * HOUR, "FOREIGN"))
 
 
 @pytest.mark.parametrize("elements", [[f"name-{number}" for number in range(50)], [1, "1", b"1", 1.5, None, (1,)]])
@@ -200,8 +202,8 @@ def test_extension_types_have_stable_bytes(value: Any, data: str) -> None:
 
 
 def test_msgpack_timestamp_decodes_as_datetime() -> None:
-    moment = datetime(2026, 1, 2, tzinfo=UTC)
-    assert decode(packb(moment, datetime=True)) == moment
+    timestamp = datetime(2026, 1, 2, tzinfo=UTC)
+    assert decode(packb(timestamp, datetime=True)) == timestamp
 
 
 def test_encoding_is_thread_safe() -> None:
@@ -245,10 +247,10 @@ class Count(int): ...
 class Ratio(float): ...
 
 
-class Moment(datetime): ...
+class DatetimeSubclass(datetime): ...
 
 
-class Span(timedelta): ...
+class TimedeltaSubclass(timedelta): ...
 
 
 @dataclass
@@ -298,17 +300,17 @@ Pair = namedtuple("Pair", "one two")
         *(Text("a"), Count(1), Count(2**70), Ratio(1.5), Raw(b"a"), Level.LOW, Flavour.SWEET),
         *(OrderedDict(a=1), defaultdict(list, a=[1]), Counter("aab"), Page(a=Row([Text("b")]))),
         *(Row([1]), Pair(1, 2), Tags("a")),
-        *(Day(2026, 1, 1), Hour(1, 2, fold=1), Span(1, 2, 3), Price("1.10"), Key(int=5)),
-        *(Moment(2026, 1, 1), Moment(2026, 10, 25, 2, 30, fold=1, tzinfo=UTC)),
+        *(Day(2026, 1, 1), Hour(1, 2, fold=1), TimedeltaSubclass(1, 2, 3), Price("1.10"), Key(int=5)),
+        *(DatetimeSubclass(2026, 1, 1), DatetimeSubclass(2026, 10, 25, 2, 30, fold=1, tzinfo=UTC)),
         {Text("key"): {Flavour.SWEET: (Pair(Count(1), Row()),)}},
     ],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
 def test_subclass_round_trips_as_its_base_type(value: Any) -> None:
-    back = decode(encode({"given": value}, "params"))["given"]
-    assert back == value
-    assert type(back) in type(value).__mro__
-    assert type(back).__module__ in ("builtins", "datetime", "decimal", "uuid")
+    decoded = decode(encode({"given": value}, "params"))["given"]
+    assert decoded == value
+    assert type(decoded) in type(value).__mro__
+    assert type(decoded).__module__ in ("builtins", "datetime", "decimal", "uuid")
 
 
 class Exact(datetime):
@@ -402,7 +404,7 @@ def test_lone_surrogates_are_rejected(value: Any) -> None:
 @pytest.mark.parametrize("offset", [None, timedelta(0)], ids=["has none", "raises"])
 def test_tzinfo_without_offset_is_rejected(offset: timedelta | None) -> None:
     with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this datetime cannot be sent: "):
-        encode({"at": datetime(2026, 1, 1, tzinfo=Foreign(offset))}, "params")
+        encode({"at": datetime(2026, 1, 1, tzinfo=ThirdPartyZone(offset))}, "params")
 
 
 def test_cyclic_value_is_rejected() -> None:
@@ -422,7 +424,7 @@ def test_cyclic_value_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrap", "most", "what"),
+    ("wrap", "max_depth", "message"),
     [
         (lambda value: [value], CONTAINER_MAX_DEPTH, f"nested deeper than {CONTAINER_MAX_DEPTH}"),
         (lambda value: {"k": value}, CONTAINER_MAX_DEPTH, f"nested deeper than {CONTAINER_MAX_DEPTH}"),
@@ -431,13 +433,13 @@ def test_cyclic_value_is_rejected() -> None:
     ],
     ids=["list", "dict", "tuple", "frozenset"],
 )
-def test_nesting_is_accepted_only_up_to_the_limit(wrap: Callable[[Any], Any], most: int, what: str) -> None:
-    data = encode(nested(wrap, most), "params")
+def test_nesting_is_accepted_only_up_to_the_limit(wrap: Callable[[Any], Any], max_depth: int, message: str) -> None:
+    data = encode(nested(wrap, max_depth), "params")
     assert encode(decode(data), "params") == data
-    with pytest.raises(ParamsInvalid, match=what):
-        encode(nested(wrap, most + 1), "params")
-    with pytest.raises(ParamsInvalid, match=what):
-        encode(nested(wrap, 20 * most), "params")
+    with pytest.raises(ParamsInvalid, match=message):
+        encode(nested(wrap, max_depth + 1), "params")
+    with pytest.raises(ParamsInvalid, match=message):
+        encode(nested(wrap, 20 * max_depth), "params")
 
 
 MODULUS = 2**61 - 1
@@ -460,11 +462,11 @@ def test_colliding_keys_are_rejected(make: Callable[[int], Any], kind: Callable[
     with pytest.raises(ParamsInvalid, match="the same hash"):
         encode({"all": kind(many)}, "params")
     elements = encode(many, "params")
-    told = packb(ExtType(3, elements))
+    payload = packb(ExtType(3, elements))
     if kind == dict.fromkeys:
-        told = b"\xde" + len(many).to_bytes(2) + b"".join(encode(one, "params") + b"\xc0" for one in many)
+        payload = b"\xde" + len(many).to_bytes(2) + b"".join(encode(key, "params") + b"\xc0" for key in many)
     with pytest.raises(ParamsInvalid, match="the same hash"):
-        decode(told)
+        decode(payload)
 
 
 def test_many_similar_keys_round_trip() -> None:

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import ALL, T, formed
+from tests.unit.cluster import ALL, T, form_cluster
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -26,7 +26,7 @@ ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=T
 
 def enqueue(peer, task="t", **fields):
     job = peer.cluster.new_id()
-    assert peer.hear(Enqueue(task, [(job, NO_PARAMS)], **fields)) == Accepted([job])
+    assert peer.ask_and_wait(Enqueue(task, [(job, NO_PARAMS)], **fields)) == Accepted([job])
     return job
 
 
@@ -39,10 +39,10 @@ def start_long_job(cluster, peer, task="t"):
     for other in cluster.peers.values():
         set_slots(other, 4 if other is peer else 0)
     cluster.run(1_500)
-    peer.works_ms = 600_000
+    peer.run_duration_ms = 600_000
     job = enqueue(peer, task)
     cluster.until(lambda: job in peer.executing)
-    peer.works_ms = 5
+    peer.run_duration_ms = 5
     for other in cluster.peers.values():
         set_slots(other, 4)
     cluster.run(1_500)
@@ -52,8 +52,8 @@ def start_long_job(cluster, peer, task="t"):
 @pytest.mark.parametrize("is_owner", [True, False])
 @pytest.mark.parametrize("after_ms", [0, 1, 500])
 def test_draining_node_accepts_jobs(is_owner, after_ms):
-    cluster = formed("a", "b", "c")
-    leaver = next(peer for peer in cluster.peers.values() if peer.owns == is_owner)
+    cluster = form_cluster("a", "b", "c")
+    leaver = next(peer for peer in cluster.peers.values() if peer.is_owner == is_owner)
     start_long_job(cluster, leaver)
     leaver.ask(Leave(20_000))
     cluster.run(after_ms)
@@ -64,8 +64,8 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
 
 @pytest.mark.parametrize("disks", [True, False])
 def test_owner_leaves_last_when_all_nodes_stop(disks):
-    cluster = formed("a", "b", disks=disks)
-    owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.owns)
+    cluster = form_cluster("a", "b", disks=disks)
+    owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     start_long_job(cluster, worker)
     worker.ask(Leave(20_000))
     ref = owner.ask(Leave(20_000))
@@ -75,7 +75,7 @@ def test_owner_leaves_last_when_all_nodes_stop(disks):
 
 
 def test_last_node_runs_the_job_that_a_running_job_waits_for():
-    cluster = formed("a", disks=True)
+    cluster = form_cluster("a", disks=True)
     (node,) = cluster.peers.values()
     start_long_job(cluster, node)
     node.ask(Leave(20_000))
@@ -83,13 +83,13 @@ def test_last_node_runs_the_job_that_a_running_job_waits_for():
     cluster.run(500)
     assert not cluster.runs_of([child])  # The job is left in the journal.
     set_slots(node, 5, waiting=1)
-    answer = node.hear(AwaitResult(child))
+    answer = node.ask_and_wait(AwaitResult(child))
     assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
 
 
 def test_permit_is_kept_until_the_interrupted_run_has_stopped():
-    cluster = formed("a", "b", specs=(ONE,))
+    cluster = form_cluster("a", "b", specs=(ONE,))
     a, b = cluster.peers.values()
     first = start_long_job(cluster, b, "one")
     second = enqueue(a, "one")
@@ -104,55 +104,55 @@ def test_permit_is_kept_until_the_interrupted_run_has_stopped():
 
 @pytest.mark.parametrize("is_thread", [True, False])
 def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
-    cluster = formed("web", slots=0)
+    cluster = form_cluster("web", slots=0)
     web = cluster.peers["web"]
     (job,) = web.put("t")
     for number in range(5):
         worker = cluster.start(f"worker-{number}", "web")
-        worker.works_ms = 600_000
+        worker.run_duration_ms = 600_000
         worker.define(T)
         cluster.run(2_000)
         assert worker.executing[job].tries == 1
         if is_thread:
             worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.handle_cannot_stop, run.job))
-        assert worker.hear(Leave(100)) == LeaveResult(0)
+        assert worker.ask_and_wait(Leave(100)) == LeaveResult(0)
         cluster.run(10)
         cluster.kill(worker.name)
 
 
 def test_new_member_can_save_a_checkpoint_immediately():
-    cluster = formed("web", slots=0)
+    cluster = form_cluster("web", slots=0)
     (job,) = cluster.peers["web"].put("t")
     worker = cluster.start("worker", "web")
-    worker.works_ms = 600_000
+    worker.run_duration_ms = 600_000
     worker.define(T)
     cluster.until(lambda: job in worker.executing)
-    assert worker.hear(SaveCheckpoint(job, b"\x01")) == ActionResult(True)
+    assert worker.ask_and_wait(SaveCheckpoint(job, b"\x01")) == ActionResult(True)
     assert cluster.peers["web"].engine.shards.own.shard.record(job).checkpoint == b"\x01"
 
 
 def test_handoff_keeps_the_order_of_jobs_with_different_headers():
-    cluster = formed("a", "b", slots=0, specs=(ORDERED,))
-    owner, other = sorted(cluster.peers.values(), key=lambda peer: not peer.owns)
+    cluster = form_cluster("a", "b", slots=0, specs=(ORDERED,))
+    owner, other = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     kinds = [{}, {"carried": (("trace", "1"),)}, {"function": "new:ordered"}]
     jobs = [enqueue(owner, "ordered", **kinds[number % 3]) for number in range(12)]
-    assert owner.hear(Leave(5_000)) == LeaveResult(0)
+    assert owner.ask_and_wait(Leave(5_000)) == LeaveResult(0)
     set_slots(other, 4)
     cluster.run(5_000)
-    assert [it.run.job for it in cluster.runs_of(jobs)] == jobs
+    assert [started.run.job for started in cluster.runs_of(jobs)] == jobs
 
 
 def test_at_most_once_job_is_not_repeated_after_an_interruption():
-    cluster = formed("a", "b", specs=(replace(T, name="careful", once=True),))
+    cluster = form_cluster("a", "b", specs=(replace(T, name="careful", once=True),))
     a, b = cluster.peers.values()
     job = start_long_job(cluster, b, "careful")
-    assert b.hear(Leave(500)) == LeaveResult(0)
+    assert b.ask_and_wait(Leave(500)) == LeaveResult(0)
     assert a.outcomes([job]) == {"lost": 1}
     assert len(cluster.runs_of([job])) == 1
 
 
 def test_node_starts_no_job_shortly_before_its_deadline():
-    cluster = formed("a", disks=True)
+    cluster = form_cluster("a", disks=True)
     (node,) = cluster.peers.values()
     start_long_job(cluster, node)
     set_slots(node, 5, waiting=1)
@@ -161,13 +161,13 @@ def test_node_starts_no_job_shortly_before_its_deadline():
     cluster.run(16_000)
     late = enqueue(node)
     cluster.run(3_000)
-    assert [it.run.job for it in cluster.runs_of([early, late])] == [early]
+    assert [started.run.job for started in cluster.runs_of([early, late])] == [early]
 
 
 @pytest.mark.parametrize("after_ms", range(4))
 def test_broadcast_succeeds_while_a_member_leaves(after_ms):
-    cluster = formed("a", "b", "c")
-    leaver = next(peer for peer in cluster.peers.values() if not peer.owns)
+    cluster = form_cluster("a", "b", "c")
+    leaver = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     caller = next(peer for peer in cluster.peers.values() if peer is not leaver)
     leaver.ask(Leave(5_000))
     cluster.run(after_ms)

@@ -102,7 +102,7 @@ def test_local_jobs_send_no_messages() -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "why"),
+    ("call", "reason"),
     [
         (Enqueue("unknown", [(A, NO_PARAMS)]), Refusal.UNKNOWN_TASK),
         (mail(), Refusal.TOO_LARGE),
@@ -117,9 +117,9 @@ def test_local_jobs_send_no_messages() -> None:
         (Enqueue("tick", [(A, NO_PARAMS), (B, NO_PARAMS)]), Refusal.PARAMS_INVALID),
     ],
 )
-def test_invalid_enqueue_is_refused_and_queues_nothing(call: Enqueue, why: Refusal) -> None:
+def test_invalid_enqueue_is_refused_and_queues_nothing(call: Enqueue, reason: Refusal) -> None:
     node = Node(MAIL, TICK, capacity=5, limits=Limits(batch_max_count=3, payload_max_bytes=100))
-    assert refusal(node, call) is why
+    assert refusal(node, call) is reason
 
 
 @pytest.mark.parametrize(
@@ -266,11 +266,11 @@ def test_changed_task_options_apply_to_the_next_job() -> None:
 # --- run reports ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("verdict", list(Disposition))
-def test_each_disposition_sets_the_state_and_frees_the_slot(verdict: Disposition) -> None:
+@pytest.mark.parametrize("disposition", list(Disposition))
+def test_each_disposition_sets_the_state_and_frees_the_slot(disposition: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
-    node.finished(first, verdict, delay_ms=100)
+    node.finished(first, disposition, delay_ms=100)
     assert node.started_jobs == [second]
     states = {
         Disposition.DONE: JobState.ABSENT,
@@ -278,7 +278,7 @@ def test_each_disposition_sets_the_state_and_frees_the_slot(verdict: Disposition
         Disposition.DEAD: JobState.DEAD,
     }
     info = node.find(first)
-    assert (info.state if info else JobState.ABSENT) is states.get(verdict, JobState.DELAYED)
+    assert (info.state if info else JobState.ABSENT) is states.get(disposition, JobState.DELAYED)
 
 
 def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
@@ -312,8 +312,10 @@ def test_batch_of_reports_applies_each_disposition() -> None:
     node = Node(MAIL, capacity=9)
     jobs = [*node.enqueue("mail", 3), *node.enqueue("mail", 2, delay_ms=5)]
     node.tick(6)
-    verdicts = (Disposition.DONE, Disposition.DEAD, Disposition.RETRY, Disposition.DONE, Disposition.CANCELLED)
-    node.report(*(node.make_report(job, verdict, delay_ms=50) for job, verdict in zip(jobs, verdicts, strict=True)))
+    dispositions = (Disposition.DONE, Disposition.DEAD, Disposition.RETRY, Disposition.DONE, Disposition.CANCELLED)
+    node.report(
+        *(node.make_report(job, disposition, delay_ms=50) for job, disposition in zip(jobs, dispositions, strict=True))
+    )
     assert node.stats() == {"enqueued": 5, "started": 2, "succeeded": 2, "dead": 1, "retried": 1, "cancelled": 1}
     assert node.queues() == {"delayed": 1}
 
@@ -391,12 +393,12 @@ def test_dead_letter_retry_clears_the_cancel_request() -> None:
 
 def test_only_dead_letters_can_be_retried_or_discarded() -> None:
     node = Node(MAIL, capacity=1)
-    live, dead = node.enqueue("mail", 2)
-    node.finished(live, Disposition.RETRY, delay_ms=10)
+    emitted_types, dead = node.enqueue("mail", 2)
+    node.finished(emitted_types, Disposition.RETRY, delay_ms=10)
     node.finished(dead, Disposition.DEAD)
     unknown = Refused(Refusal.UNKNOWN_JOB, f"{99:032x}")
     for call in (RetryDeadLetter, DiscardDeadLetter):
-        assert node.ask(call(live)) == ActionResult(False)
+        assert node.ask(call(emitted_types)) == ActionResult(False)
         assert node.ask(call(JobId(99))) == unknown
     assert node.ask(DiscardDeadLetter(dead)) == ActionResult(True)
     assert node.ask(RetryDeadLetter(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
@@ -409,7 +411,7 @@ def test_routine_job_events_are_emitted_only_while_listening() -> None:
     node = Node(MAIL, capacity=4)
     single = (JobQueued, JobStarted, JobRetried, JobFinished)
 
-    def live() -> list[type[object]]:
+    def emitted_types() -> list[type[object]]:
         node.all_effects.clear()
         fine, again, later, failed = node.enqueue("mail", 4)
         node.started(fine, again, later, failed)
@@ -417,13 +419,13 @@ def test_routine_job_events_are_emitted_only_while_listening() -> None:
         node.finished(again, Disposition.RETRY, delay_ms=10)
         node.finished(later, Disposition.SNOOZE, delay_ms=10)
         node.finished(failed, Disposition.DEAD)
-        facts = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
-        return [type(fact) for fact in facts if isinstance(fact, single)]
+        events = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
+        return [type(event) for event in events if isinstance(event, single)]
 
     assert node.engine.listening
-    assert live() == [*[JobQueued] * 4, *[JobStarted] * 4, JobFinished, JobRetried, JobRetried, JobFinished]
+    assert emitted_types() == [*[JobQueued] * 4, *[JobStarted] * 4, JobFinished, JobRetried, JobRetried, JobFinished]
     node.engine.listening = False
-    assert live() == [JobRetried, JobFinished]
+    assert emitted_types() == [JobRetried, JobFinished]
 
 
 def test_finish_event_has_the_run_duration() -> None:
@@ -469,8 +471,8 @@ def test_client_cannot_send_leave_or_responses() -> None:
     node = Node(MAIL)
     node.send_from_client("cli", ClientRequest(1, Leave(0)))
     node.send_from_client("cli", ClientResponse(1, ActionResult(True)))
-    told = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
-    assert [type(fact) for fact in told] == [OwnerChanged, PeerMisbehaved, PeerMisbehaved]
+    events = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
+    assert [type(event) for event in events] == [OwnerChanged, PeerMisbehaved, PeerMisbehaved]
     assert isinstance(node.ask(mail(A)), Accepted)
 
 
@@ -609,15 +611,15 @@ def test_ticking_only_at_deadlines_runs_every_job() -> None:
 
 def test_entries_are_appended_with_consecutive_indexes() -> None:
     node = Node(MAIL, capacity=1)
-    heard: dict[str, list[int]] = {}
+    indexes: dict[str, list[int]] = {}
     for log in node.engine.shards:
         name = log.shard.name
 
         def tap(number: int, entry: Entry, name: str = name) -> None:
-            heard.setdefault(name, []).append(number)
+            indexes.setdefault(name, []).append(number)
 
         log.on_append = tap
     for job in (*node.enqueue("mail"), *node.enqueue("mail", delay_ms=5)):
         node.tick(6)
         node.finished(job)
-    assert heard == {"own": [1, 2, 3], "delayed": [1, 2, 3, 4]}
+    assert indexes == {"own": [1, 2, 3], "delayed": [1, 2, 3, 4]}

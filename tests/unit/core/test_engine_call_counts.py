@@ -13,11 +13,11 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import Cluster, formed
+from tests.unit.cluster import Cluster, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.schema.requests import AwaitResult, JobResult
 
-WAS = {
+BASELINE = {
     "memory": {
         "call": 81,
         "process_pending": 320,
@@ -41,26 +41,28 @@ WAS = {
 """The calls of both nodes by stage. A stage is one engine input, without the `process_pending` that follows it."""
 STAGES = {
     **{
-        f"Engine.{it}": it
-        for it in ("call", "receive", "handle_persisted", "handle_started", "handle_finished", "process_pending")
+        f"Engine.{item}": item
+        for item in ("call", "receive", "handle_persisted", "handle_started", "handle_finished", "process_pending")
     },
     "encode": "encode",
     "decode": "decode",
 }
 
 
-@pytest.mark.parametrize("kept_in", WAS)
-def test_call_counts_stay_within_5_percent_of_the_baseline(kept_in, monkeypatch):
-    cluster = formed("a", "b", slots=0, disks=kept_in == "journal")
-    home, other = cluster.peers.values()
+@pytest.mark.parametrize("storage", BASELINE)
+def test_call_counts_stay_within_5_percent_of_the_baseline(storage, monkeypatch):
+    cluster = form_cluster("a", "b", slots=0, disks=storage == "journal")
+    primary, other = cluster.peers.values()
     other.do(partial(other.engine.set_capacity, 4))
-    home.engine.listening = other.engine.listening = False
+    primary.engine.listening = other.engine.listening = False
     cluster.run(1_000)
-    carry, tag = Cluster.carry, wire.cluster_tag("calls")
-    monkeypatch.setattr(Cluster, "carry", lambda *it: carry(*it[:-1], wire.decode(wire.encode(it[-1], tag), tag)))
+    carry, tag = Cluster.deliver, wire.cluster_tag("calls")
+    monkeypatch.setattr(
+        Cluster, "deliver", lambda *item: carry(*item[:-1], wire.decode(wire.encode(item[-1], tag), tag))
+    )
     jobs = []
 
-    def note(frame, event, called):
+    def count_call(frame, event, called):
         if event in ("call", "c_call"):
             name = frame.f_code.co_qualname if event == "call" else called.__name__
             while frame is not None and frame.f_code.co_qualname not in STAGES:
@@ -70,14 +72,16 @@ def test_call_counts_stay_within_5_percent_of_the_baseline(kept_in, monkeypatch)
 
     for _ in range(5):  # Take the minimum: the first job compiles classes, and heartbeats add to some jobs.
         jobs.append(defaultdict(Counter))
-        sys.setprofile(note)
+        sys.setprofile(count_call)
         try:
-            assert isinstance(home.hear(AwaitResult(*home.put("t"))), JobResult)
+            assert isinstance(primary.ask_and_wait(AwaitResult(*primary.put("t"))), JobResult)
             cluster.run(100)
         finally:
             sys.setprofile(None)
-    calls = {stage: min([it[stage] for it in jobs], key=Counter.total) for stage in jobs[-1]}
-    assert calls.keys() == WAS[kept_in].keys()
-    for stage, was in WAS[kept_in].items():
+    calls = {stage: min([item[stage] for item in jobs], key=Counter.total) for stage in jobs[-1]}
+    assert calls.keys() == BASELINE[storage].keys()
+    for stage, baseline in BASELINE[storage].items():
         count = calls[stage].total()
-        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls, baseline {was}: {calls[stage].most_common()}"
+        assert count <= math.ceil(1.05 * baseline), (
+            f"{stage}: {count} calls, baseline {baseline}: {calls[stage].most_common()}"
+        )

@@ -19,7 +19,7 @@ def decorate(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
-def parcel(decorate: Any, *, frozen: bool) -> Any:
+def make_parcel_class(decorate: Any, *, frozen: bool) -> Any:
     """Return a new dataclass that has not been used yet."""
 
     class Parcel:
@@ -35,30 +35,30 @@ def parcel(decorate: Any, *, frozen: bool) -> Any:
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("is_described_first", [False, True])
 def test_fields_take_arguments_or_defaults(decorate: Any, frozen: bool, is_described_first: bool) -> None:
-    kind = parcel(decorate, frozen=frozen)
+    cls = make_parcel_class(decorate, frozen=frozen)
     if is_described_first:
-        assert len(dataclasses.fields(kind)) == 5
-    first, second = kind("ann", sender="bob"), kind("ann", "bob")
+        assert len(dataclasses.fields(cls)) == 5
+    first, second = cls("ann", sender="bob"), cls("ann", "bob")
     assert first == second
     assert first.items is not second.items
     assert dataclasses.astuple(first) == ("ann", "bob", 1, "", [])
-    assert dataclasses.replace(first, grams=2, items=["tea"]) == kind("ann", "bob", 2, "", ["tea"])
-    assert str(inspect.signature(kind).parameters["grams"]) == "grams: 'int' = 1"
+    assert dataclasses.replace(first, grams=2, items=["tea"]) == cls("ann", "bob", 2, "", ["tea"])
+    assert str(inspect.signature(cls).parameters["grams"]) == "grams: 'int' = 1"
 
 
 def test_missing_argument_error_names_the_class(decorate: Any) -> None:
     with pytest.raises(TypeError, match=r"Parcel.__init__\(\) missing 1 required positional argument: 'sender'"):
-        parcel(decorate, frozen=False)("ann")
+        make_parcel_class(decorate, frozen=False)("ann")
 
 
 def test_frozen_instance_rejects_assignment(decorate: Any) -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
-        parcel(decorate, frozen=True)("ann", "bob").to = "eve"
+        make_parcel_class(decorate, frozen=True)("ann", "bob").to = "eve"
 
 
 def test_class_without_fields_works(decorate: Any) -> None:
-    kind = decorate(slots=True)(type("Empty", (), {}))
-    assert kind() == kind()
+    cls = decorate(slots=True)(type("Empty", (), {}))
+    assert cls() == cls()
 
 
 def test_required_field_cannot_follow_a_default(decorate: Any) -> None:

@@ -166,7 +166,7 @@ def test_unreadable_file_is_returned_as_a_result(tmp_path: Path) -> None:
 # --- all files ----------------------------------------------------------------------------------------------------
 
 
-def put(root: Path, **files: str) -> None:
+def write_sources(root: Path, **files: str) -> None:
     for name, text in files.items():
         file = root / f"{name.replace('__', '/')}.py"
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -174,7 +174,7 @@ def put(root: Path, **files: str) -> None:
 
 
 def test_sources_are_listed_in_order_without_installed_packages(tmp_path: Path) -> None:
-    put(tmp_path, b="", a__z="", a__b__c="", B="", site="")
+    write_sources(tmp_path, b="", a__z="", a__b__c="", B="", site="")
     for folder in ("site-packages", "a/dist-packages", "a/__pycache__"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "x.py").touch()
@@ -191,7 +191,7 @@ def test_standard_library_sources_are_found() -> None:
 
 
 def test_merged_counts_do_not_depend_on_order(tmp_path: Path) -> None:
-    put(tmp_path, a="def f(x):\n if x: pass\n", b="def f(x): return x\nclass C: pass\n", c="def (")
+    write_sources(tmp_path, a="def f(x):\n if x: pass\n", b="def f(x): return x\nclass C: pass\n", c="def (")
     steps: list[int] = []
     counts = analyse_all(tmp_path, ["a.py", "b.py", "c.py"], lambda: steps.append(1))
     figures = merge(counts)
@@ -205,7 +205,7 @@ def test_merged_counts_do_not_depend_on_order(tmp_path: Path) -> None:
 
 def test_ranking_is_complete_when_one_file_has_all_top_functions(tmp_path: Path) -> None:
     many = "".join(f"def f{i:02}(x):\n" + " if x: pass\n" * (i + 2) for i in range(12))
-    put(tmp_path, a="def f(x):\n if x: pass\n", b=many)
+    write_sources(tmp_path, a="def f(x):\n if x: pass\n", b=many)
     named = merge(analyse_all(tmp_path, ["a.py", "b.py"], lambda: None))["most_branching"]
     assert [name for _, _, name, _ in named] == [f"f{i:02}" for i in range(11, 1, -1)]
 
@@ -216,85 +216,93 @@ A, B = analyse_source(b"def a(): pass\n"), analyse_source(b"b = 1 if c else 2\n"
 BOTH = {"a.py": A, "b.py": B}
 
 
-def ran(node: str, path: str, began_s: float, ended_s: float | None = None) -> list[RunLogEntry]:
+def run_entries(node: str, path: str, began_s: float, ended_s: float | None = None) -> list[RunLogEntry]:
     """Return the run log entries of one run."""
     began = [RunLogEntry(STARTED, node, began_s, path)]
     return began if ended_s is None else [*began, RunLogEntry(FINISHED, node, ended_s, path)]
 
 
-def judged(**other: Any) -> DemoEvaluation:
+def evaluate_with(**other: Any) -> DemoEvaluation:
     """Evaluate a successful run on two files, with some arguments overridden."""
-    facts: dict[str, Any] = {
+    arguments: dict[str, Any] = {
         "accepted": ["a.py", "b.py"],
         "results": BOTH,
         "rang": True,
-        "entries": [*ran("web-1", "b.py", 1.0, 1.5), *ran("web-2", "a.py", 1.0, 2.0)],
+        "entries": [*run_entries("web-1", "b.py", 1.0, 1.5), *run_entries("web-2", "a.py", 1.0, 2.0)],
         "by_loop": BOTH,
         "kills": [],
         "nodes": 3,
         **other,
     }
-    return evaluate(**facts)
+    return evaluate(**arguments)
 
 
 def test_run_without_problems_passes() -> None:
-    verdict = judged(kills=[NodeKill("web-1", 3.0), NodeKill("web-2", 4.0)])
-    assert verdict.passed
-    assert verdict.counts_line == "jobs=3 done=3 repeated=0 running=0 untold=0"
-    assert verdict.result_line == "lost=0 equal=yes nodes=3 killed=2"
+    evaluation = evaluate_with(kills=[NodeKill("web-1", 3.0), NodeKill("web-2", 4.0)])
+    assert evaluation.passed
+    assert evaluation.counts_line == "jobs=3 done=3 repeated=0 running=0 untold=0"
+    assert evaluation.result_line == "lost=0 equal=yes nodes=3 killed=2"
 
 
 def test_job_without_a_result_is_lost_and_unequal() -> None:
-    verdict = judged(results={"b.py": B})
-    assert not verdict.passed
-    assert verdict.counts_line == "jobs=3 done=2 repeated=0 running=0 untold=0"
-    assert verdict.result_line == "lost=1 equal=no nodes=3 killed=0"
-    assert verdict.problems[0] == "1 jobs were accepted but returned no result: a.py"
+    evaluation = evaluate_with(results={"b.py": B})
+    assert not evaluation.passed
+    assert evaluation.counts_line == "jobs=3 done=2 repeated=0 running=0 untold=0"
+    assert evaluation.result_line == "lost=1 equal=no nodes=3 killed=0"
+    assert evaluation.problems[0] == "1 jobs were accepted but returned no result: a.py"
 
 
 def test_delayed_job_that_never_ran_is_lost() -> None:
-    verdict = judged(rang=False)
-    assert verdict.result_line == "lost=1 equal=yes nodes=3 killed=0"
-    assert verdict.problems == ("1 jobs were accepted but returned no result: the delayed job",)
+    evaluation = evaluate_with(rang=False)
+    assert evaluation.result_line == "lost=1 equal=yes nodes=3 killed=0"
+    assert evaluation.problems == ("1 jobs were accepted but returned no result: the delayed job",)
 
 
 def test_job_running_on_a_killed_node_may_repeat() -> None:
-    entries = [*ran("web-1", "a.py", 1.0), *ran("web-1", "b.py", 1.0, 1.9), *ran("web-2", "a.py", 2.5, 2.6)]
-    verdict = judged(entries=entries, kills=[NodeKill("web-1", 2.0)])
-    assert verdict.passed
-    assert verdict.counts_line == "jobs=3 done=3 repeated=1 running=1 untold=0"
-    (cut,) = verdict.interrupted
-    assert cut.elsewhere_s == 0.5
-    assert cut.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
+    entries = [
+        *run_entries("web-1", "a.py", 1.0),
+        *run_entries("web-1", "b.py", 1.0, 1.9),
+        *run_entries("web-2", "a.py", 2.5, 2.6),
+    ]
+    evaluation = evaluate_with(entries=entries, kills=[NodeKill("web-1", 2.0)])
+    assert evaluation.passed
+    assert evaluation.counts_line == "jobs=3 done=3 repeated=1 running=1 untold=0"
+    (impact,) = evaluation.interrupted
+    assert impact.elsewhere_s == 0.5
+    assert impact.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
 
 
 def test_unreported_job_of_a_killed_node_may_repeat() -> None:
-    entries = [*ran("web-1", "a.py", 1.0, 1.9), *ran("web-1", "b.py", 1.0, 1.8), *ran("web-2", "a.py", 2.5, 2.6)]
-    verdict = judged(entries=entries, kills=[NodeKill("web-1", 2.0)])
-    assert verdict.passed
-    assert verdict.counts_line == "jobs=3 done=3 repeated=1 running=0 untold=1"
+    entries = [
+        *run_entries("web-1", "a.py", 1.0, 1.9),
+        *run_entries("web-1", "b.py", 1.0, 1.8),
+        *run_entries("web-2", "a.py", 2.5, 2.6),
+    ]
+    evaluation = evaluate_with(entries=entries, kills=[NodeKill("web-1", 2.0)])
+    assert evaluation.passed
+    assert evaluation.counts_line == "jobs=3 done=3 repeated=1 running=0 untold=1"
 
 
 def test_kill_of_an_idle_node_reports_no_reruns() -> None:
-    (cut,) = judged(kills=[NodeKill("web-1", 3.0)]).interrupted
-    assert cut.description == "web-1 was killed with 0 jobs running and 0 unreported: none ran again"
+    (impact,) = evaluate_with(kills=[NodeKill("web-1", 3.0)]).interrupted
+    assert impact.description == "web-1 was killed with 0 jobs running and 0 unreported: none ran again"
 
 
 @pytest.mark.parametrize("killed", [[], ["web-3"], ["web-1"]])
 def test_repeat_that_no_kill_explains_is_a_problem(killed: list[str]) -> None:
-    entries = [*ran("web-1", "b.py", 1.0, 1.5)]
+    entries = [*run_entries("web-1", "b.py", 1.0, 1.5)]
     for at_s in (1.0, 2.0, 3.0):
-        entries += ran("web-1" if at_s == 1.0 else "web-2", "a.py", at_s, at_s + 0.5)
-    verdict = judged(entries=entries, kills=[NodeKill(node, 2.0) for node in killed])
-    assert not verdict.passed
-    assert verdict.problems == ("1 files were analyzed again although their node was not killed: a.py",)
-    assert verdict.result_line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
+        entries += run_entries("web-1" if at_s == 1.0 else "web-2", "a.py", at_s, at_s + 0.5)
+    evaluation = evaluate_with(entries=entries, kills=[NodeKill(node, 2.0) for node in killed])
+    assert not evaluation.passed
+    assert evaluation.problems == ("1 files were analyzed again although their node was not killed: a.py",)
+    assert evaluation.result_line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
 
 
 def test_known_problems_fail_the_evaluation() -> None:
-    verdict = judged(troubles=["web-2 has ended by itself"])
-    assert not verdict.passed
-    assert verdict.problems == ("web-2 has ended by itself",)
+    evaluation = evaluate_with(troubles=["web-2 has ended by itself"])
+    assert not evaluation.passed
+    assert evaluation.problems == ("web-2 has ended by itself",)
 
 
 def other(field: str) -> FileCounts:
@@ -306,41 +314,41 @@ def other(field: str) -> FileCounts:
 
 @pytest.mark.parametrize("field", list(A))
 def test_difference_in_any_field_makes_results_unequal(field: str) -> None:
-    verdict = judged(results={"a.py": other(field), "b.py": B})
-    assert (verdict.equal, verdict.lost, verdict.passed) == (False, 0, False)
-    assert verdict.result_line == "lost=0 equal=no nodes=3 killed=0"
+    evaluation = evaluate_with(results={"a.py": other(field), "b.py": B})
+    assert (evaluation.equal, evaluation.lost, evaluation.passed) == (False, 0, False)
+    assert evaluation.result_line == "lost=0 equal=no nodes=3 killed=0"
 
 
 def test_swapped_results_are_unequal_despite_equal_totals() -> None:
-    verdict = judged(results={"a.py": B, "b.py": A})
+    evaluation = evaluate_with(results={"a.py": B, "b.py": A})
     assert merge({"a.py": B, "b.py": A})["branches"] == merge(BOTH)["branches"]
-    assert not verdict.equal
+    assert not evaluation.equal
 
 
 def test_result_without_a_logged_run_is_a_problem() -> None:
-    verdict = judged(entries=ran("web-1", "a.py", 1.0, 2.0))
-    assert not verdict.passed
-    assert verdict.problems == ("1 results have no run in the run log: b.py",)
+    evaluation = evaluate_with(entries=run_entries("web-1", "a.py", 1.0, 2.0))
+    assert not evaluation.passed
+    assert evaluation.problems == ("1 results have no run in the run log: b.py",)
 
 
 def test_run_without_an_accepted_job_is_a_problem() -> None:
-    runs = [it for path in ("a.py", "b.py", "c.py") for it in ran("web-1", path, 1.0, 2.0)]
-    assert judged(entries=runs).problems == ("1 files were analyzed without an accepted job: c.py",)
+    runs = [item for path in ("a.py", "b.py", "c.py") for item in run_entries("web-1", path, 1.0, 2.0)]
+    assert evaluate_with(entries=runs).problems == ("1 files were analyzed without an accepted job: c.py",)
 
 
 def test_problem_message_names_at_most_five_files() -> None:
     paths = [f"{i}.py" for i in range(9)]
-    (lost, *_) = judged(accepted=paths, results={}).problems
+    (lost, *_) = evaluate_with(accepted=paths, results={}).problems
     assert lost == "9 jobs were accepted but returned no result: 0.py, 1.py, 2.py, 3.py, 4.py, ..."
 
 
 def test_run_statistics_are_read_from_the_run_log() -> None:
     entries = [
-        *ran("web-1", "a.py", 1.0, 2.0),
+        *run_entries("web-1", "a.py", 1.0, 2.0),
         RunLogEntry(PERIODIC, "web-1", 1.0, "7"),
-        *ran("web-2", "b.py", 1.0),
+        *run_entries("web-2", "b.py", 1.0),
         RunLogEntry(PERIODIC, "web-2", 2.0, "8"),
-        *ran("web-2", "c.py", 1.0),
+        *run_entries("web-2", "c.py", 1.0),
         RunLogEntry(PERIODIC, "web-3", 4.5, "8"),
         RunLogEntry(DELAYED, "web-3", 5.0, ""),
     ]
@@ -356,7 +364,7 @@ def test_run_statistics_are_read_from_the_run_log() -> None:
 
 # --- the run log ------------------------------------------------------------------------------------------------------
 
-RECORDS_MANY = """
+WRITER_PROGRAM = """
 from zhero.demo.run_log import append_entry
 for number in range(300):
     append_entry("began", str(number))
@@ -367,37 +375,37 @@ def test_processes_can_share_one_run_log(tmp_path: Path) -> None:
     shared = tmp_path / "record"
     writers = [
         subprocess.Popen(
-            [sys.executable, "-c", RECORDS_MANY],
+            [sys.executable, "-c", WRITER_PROGRAM],
             cwd=Path(__file__).parents[3],
             env={**os.environ, record.RUN_LOG_VARIABLE: str(shared), record.NODE_VARIABLE: name},
         )
         for name in "ab"
     ]
     try:
-        assert [it.wait(60) for it in writers] == [0, 0]
+        assert [item.wait(60) for item in writers] == [0, 0]
     finally:
-        for it in writers:
-            it.kill()
-            it.wait()
+        for item in writers:
+            item.kill()
+            item.wait()
     entries = RunLogReader(shared).read()
-    assert sorted((it.node, int(it.detail)) for it in entries) == [(name, i) for name in "ab" for i in range(300)]
+    assert sorted((item.node, int(item.detail)) for item in entries) == [(name, i) for name in "ab" for i in range(300)]
 
 
-def be_in(monkeypatch: pytest.MonkeyPatch, node: str, place: Path) -> None:
-    monkeypatch.setenv(record.RUN_LOG_VARIABLE, str(place))
+def set_node_environment(monkeypatch: pytest.MonkeyPatch, node: str, path: Path) -> None:
+    monkeypatch.setenv(record.RUN_LOG_VARIABLE, str(path))
     monkeypatch.setenv(record.NODE_VARIABLE, node)
 
 
 def test_reader_returns_new_entries_and_waits_for_partial_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = tmp_path / "record"
-    be_in(monkeypatch, "web-1", place)
-    reader = RunLogReader(place)
+    path = tmp_path / "record"
+    set_node_environment(monkeypatch, "web-1", path)
+    reader = RunLogReader(path)
     assert reader.read() == []
     append_entry(STARTED, "ä b.py")
-    assert [(it.kind, it.node, it.detail) for it in reader.read()] == [(STARTED, "web-1", "ä b.py")]
-    with place.open("ab") as file:
+    assert [(item.kind, item.node, item.detail) for item in reader.read()] == [(STARTED, "web-1", "ä b.py")]
+    with path.open("ab") as file:
         file.write(b"ended\tweb-1\t12")
         file.flush()
         assert reader.read() == []
@@ -408,10 +416,10 @@ def test_reader_returns_new_entries_and_waits_for_partial_lines(
 
 def test_start_and_end_entries_are_paired_into_runs() -> None:
     entries = [
-        *ran("web-1", "a.py", 1.0),
-        *ran("web-2", "b.py", 1.5, 2.0),
+        *run_entries("web-1", "a.py", 1.0),
+        *run_entries("web-2", "b.py", 1.5, 2.0),
         RunLogEntry(PERIODIC, "web-2", 2.5, "1"),
-        *ran("web-2", "a.py", 3.0, 4.0),
+        *run_entries("web-2", "a.py", 3.0, 4.0),
         RunLogEntry(FINISHED, "web-3", 5.0, "c.py"),
     ]
     assert collect_runs(entries) == [
@@ -422,10 +430,10 @@ def test_start_and_end_entries_are_paired_into_runs() -> None:
 
 
 def test_task_logs_its_run_only_inside_a_demo_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put(tmp_path, a="def f(x):\n if x: pass\n")
+    write_sources(tmp_path, a="def f(x):\n if x: pass\n")
     expected = analyse_file(tmp_path, "a.py")
     assert analyse.run(root=str(tmp_path), path="a.py") == expected
-    be_in(monkeypatch, "web-9", tmp_path / "record")
+    set_node_environment(monkeypatch, "web-9", tmp_path / "record")
     assert analyse.run(root=str(tmp_path), path="a.py") == expected
     (run,) = collect_runs(RunLogReader(tmp_path / "record").read())
     assert (run.node, run.path) == ("web-9", "a.py")
@@ -437,7 +445,7 @@ def test_task_logs_its_run_only_inside_a_demo_node(tmp_path: Path, monkeypatch: 
 
 
 def test_report_contains_the_counts(tmp_path: Path) -> None:
-    put(tmp_path, a="def f(x):\n if x: pass\n", c="def (")
+    write_sources(tmp_path, a="def f(x):\n if x: pass\n", c="def (")
     text = report.as_markdown(merge(analyse_all(tmp_path, ["a.py", "c.py"], lambda: None)), "3.x")
     assert "| files | 2 |" in text
     assert "| files parsed | 1 |" in text
@@ -454,11 +462,11 @@ def test_report_escapes_pipes_and_newlines_in_cells() -> None:
 
 
 def member(name: str, joined: int, **other: Any) -> MemberView:
-    facts: dict[str, Any] = {"owner": False, "slots": 2, "busy": 1, **other}
-    return MemberView(name, name, "tcp://127.0.0.1:1", 40 + joined, "1", tasks=(), joined=joined, **facts)
+    arguments: dict[str, Any] = {"owner": False, "slots": 2, "busy": 1, **other}
+    return MemberView(name, name, "tcp://127.0.0.1:1", 40 + joined, "1", tasks=(), joined=joined, **arguments)
 
 
-def picture(**other: Any) -> DemoSnapshot:
+def make_snapshot(**other: Any) -> DemoSnapshot:
     view = ClusterView(
         members=(member("web-3", 3, lagging=True), member("web-2", 2, owner=True), member("web-1", 1)),
         queues={"global": 5, "local": 1, "delayed": 2, "processing": 3},
@@ -469,7 +477,7 @@ def picture(**other: Any) -> DemoSnapshot:
         degraded=4,
         silent=("web-1",),
     )
-    facts: dict[str, Any] = {
+    arguments: dict[str, Any] = {
         "after_s": 12.34,
         "view": view,
         "ended": 7,
@@ -478,31 +486,31 @@ def picture(**other: Any) -> DemoSnapshot:
         "killed": {"web-0", "web-1"},
         **other,
     }
-    return DemoSnapshot(**facts)
+    return DemoSnapshot(**arguments)
 
 
 def test_snapshot_lists_current_and_former_members() -> None:
-    assert picture().rows() == [
+    assert make_snapshot().rows() == [
         ("web-1", "killed (seen alive)", "", "-", "2", "25 %", "41"),
         ("web-2", "alive", "owner", "1 of 2", "5", "62 %", "42"),
         ("web-3", "lagging", "", "1 of 2", "0", "0 %", "43"),
         ("web-0", "killed", "", "-", "1", "12 %", "-"),
     ]
     queues = "global 5, local 1, delayed 2, processing 3, under-replicated 4, no reply from web-1"
-    assert picture().format_line() == (
+    assert make_snapshot().format_line() == (
         " 12.3 s  7/10 files | web-1 killed (seen alive), web-2* 5, web-3 lagging, web-0 killed | " + queues
     )
 
 
 def test_empty_snapshot_shows_that_it_is_waiting() -> None:
-    empty = picture(view=None, shares={}, killed=(), ended=0)
+    empty = make_snapshot(view=None, shares={}, killed=(), ended=0)
     assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the first status"
 
 
 def test_plain_screen_prints_one_snapshot_per_second(capsys: pytest.CaptureFixture[str]) -> None:
     with screen.PlainScreen().live() as show:
         for after_s in (0.1, 0.5, 1.0, 1.2, 1.9, 3.0):
-            show(picture(elapsed_s=after_s))
+            show(make_snapshot(elapsed_s=after_s))
     lines = capsys.readouterr().out.splitlines()
     assert [line.split(" s ")[0].strip() for line in lines] == ["0.1", "1.2", "3.0"]
 

@@ -35,7 +35,9 @@ def test_errors_are_logged_even_if_the_logger_is_disabled(zhero_logger: logging.
 def test_level_and_filters_of_the_registered_logger_apply(zhero_logger: logging.Logger, caplog: Logs) -> None:
     for level in (logging.DEBUG, logging.WARNING, logging.CRITICAL):  # each new level must take effect immediately
         zhero_logger.setLevel(level)
-        assert [LOG.isEnabledFor(it) for it in (10, 20, 30, 40, 50)] == [it >= level for it in (10, 20, 30, 40, 50)]
+        assert [LOG.isEnabledFor(item) for item in (10, 20, 30, 40, 50)] == [
+            item >= level for item in (10, 20, 30, 40, 50)
+        ]
     zhero_logger.setLevel(logging.INFO)
     zhero_logger.addFilter(lambda record: "secret" not in record.getMessage())
     LOG.info("a secret")
@@ -72,8 +74,8 @@ logging.config.dictConfig({"version": 1, "disable_existing_loggers": False,
 )
 def test_task_messages_are_visible_when_logging_is_unconfigured(setup: str, seen: list[str]) -> None:
     program = PROGRAM.replace("{setup}", setup)
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert ran.stderr.splitlines() == seen
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert process.stderr.splitlines() == seen
 
 
 def test_job_filter_adds_job_id_and_task(caplog: Logs) -> None:
@@ -95,5 +97,7 @@ def test_job_filter_adds_job_id_and_task(caplog: Logs) -> None:
         log.warning("closed")
 
     asyncio.run(work())
-    told = [(it.getMessage(), vars(it)["job_id"], vars(it)["task"]) for it in caplog.records if it.name == "shop"]
-    assert told == [("packed", "order-17", "pack"), ("sent", "order-17", "send"), ("closed", "-", "-")]
+    records = [
+        (item.getMessage(), vars(item)["job_id"], vars(item)["task"]) for item in caplog.records if item.name == "shop"
+    ]
+    assert records == [("packed", "order-17", "pack"), ("sent", "order-17", "send"), ("closed", "-", "-")]

@@ -24,6 +24,6 @@ from zhero.runtime.network.network import NetworkConfig
 def test_recovery_nodes_need_a_reachable_random_port(
     bind: str, advertise: str | None, endpoint: str, may: bool
 ) -> None:
-    site = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")
-    assert can_run_recovery_nodes(site, endpoint, majority=False) is may
-    assert not can_run_recovery_nodes(site, endpoint, majority=True)
+    config = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")
+    assert can_run_recovery_nodes(config, endpoint, majority=False) is may
+    assert not can_run_recovery_nodes(config, endpoint, majority=True)

@@ -27,23 +27,23 @@ def call(job: int, task: str = "t", params: bytes = b"\x80", priority: int | Non
     return Enqueue(task, [(JobId(job), params)], priority)
 
 
-def joined(
-    *calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = None
+def make_batches(
+    *calls: Enqueue, resubmit: Callable[[Enqueue, Waiter], None] | None = None
 ) -> tuple[list[EnqueueBatch], list[Waiter]]:
     """Batch the calls, and return the batches and each call's future."""
-    together = Batcher(again or (lambda call, waiter: None))
+    batcher = Batcher(resubmit or (lambda call, waiter: None))
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
-    for one, waiter in zip(calls, waiters, strict=True):
-        together.add(batch_key(one), one, waiter)
-    assert together.batches
-    batches = together.take()
-    assert not together.batches
+    for enqueue, waiter in zip(calls, waiters, strict=True):
+        batcher.add(batch_key(enqueue), enqueue, waiter)
+    assert batcher.batches
+    batches = batcher.take()
+    assert not batcher.batches
     return batches, waiters
 
 
 def test_compatible_calls_share_a_batch_with_separate_answers() -> None:
     async def main() -> None:
-        (one, other, urgent), waiters = joined(call(1), call(2, "u"), call(3), call(4, priority=5))
+        (one, other, urgent), waiters = make_batches(call(1), call(2, "u"), call(3), call(4, priority=5))
         assert [job for job, _ in one.call.jobs] == [1, 3]
         assert (other.call.task, urgent.call.priority) == ("u", 5)
         waiters[0].cancel()
@@ -57,8 +57,8 @@ def test_compatible_calls_share_a_batch_with_separate_answers() -> None:
 def test_calls_with_different_headers_use_separate_batches() -> None:
     async def main() -> None:
         traced = [replace(call(number), carried=(("trace", trace),)) for number, trace in enumerate("aab")]
-        batches, _ = joined(call(9), *traced)
-        assert [(it.call.carried, len(it.call.jobs)) for it in batches] == [
+        batches, _ = make_batches(call(9), *traced)
+        assert [(item.call.carried, len(item.call.jobs)) for item in batches] == [
             ((), 1),
             ((("trace", "a"),), 2),
             ((("trace", "b"),), 1),
@@ -69,10 +69,10 @@ def test_calls_with_different_headers_use_separate_batches() -> None:
 
 def test_batch_is_limited_in_count_and_bytes() -> None:
     async def main() -> None:
-        batches, _ = joined(*(call(number) for number in range(JOBS_MAX_COUNT + 1)))
-        assert [len(it.call.jobs) for it in batches] == [JOBS_MAX_COUNT, 1]
+        batches, _ = make_batches(*(call(number) for number in range(JOBS_MAX_COUNT + 1)))
+        assert [len(item.call.jobs) for item in batches] == [JOBS_MAX_COUNT, 1]
         large = b"." * (PARAMS_MAX_BYTES // 2 + 1)
-        assert len(joined(call(1, params=large), call(2, params=large))[0]) == 2
+        assert len(make_batches(call(1, params=large), call(2, params=large))[0]) == 2
 
     asyncio.run(main())
 
@@ -80,10 +80,12 @@ def test_batch_is_limited_in_count_and_bytes() -> None:
 @pytest.mark.parametrize("why", [Refusal.QUEUE_FULL, Refusal.PARAMS_INVALID])
 def test_refused_batch_is_resubmitted_job_by_job(why: Refusal) -> None:
     async def main() -> None:
-        again: list[tuple[Enqueue, Waiter]] = []
-        (batch,), waiters = joined(call(1), call(2), again=lambda call, waiter: again.append((call, waiter)))
+        resubmitted: list[tuple[Enqueue, Waiter]] = []
+        (batch,), waiters = make_batches(
+            call(1), call(2), resubmit=lambda call, waiter: resubmitted.append((call, waiter))
+        )
         batch.set_result(Refused(why, ""))
-        assert again == [(call(1), waiters[0]), (call(2), waiters[1])]
+        assert resubmitted == [(call(1), waiters[0]), (call(2), waiters[1])]
 
     asyncio.run(main())
 
@@ -94,7 +96,7 @@ def test_single_call_batch_gets_the_answer_unchanged() -> None:
     async def main() -> None:
         answers: list[Answer] = [Accepted([JobId(7)]), Refused(Refusal.QUEUE_FULL, "1 jobs (max_jobs)")]
         for answer in answers:
-            (batch,), (waiter,) = joined(call(1))
+            (batch,), (waiter,) = make_batches(call(1))
             batch.set_result(answer)
             assert waiter.result() == answer
 
@@ -103,7 +105,7 @@ def test_single_call_batch_gets_the_answer_unchanged() -> None:
 
 def test_accept_timeout_reports_each_callers_own_job() -> None:
     async def main() -> None:
-        (batch,), waiters = joined(call(1), call(2))
+        (batch,), waiters = make_batches(call(1), call(2))
         batch.set_result(Refused(Refusal.NOT_ACCEPTED, f"{1:032x}"))
         assert [waiter.result() for waiter in waiters] == [
             Refused(Refusal.NOT_ACCEPTED, f"{job:032x}") for job in (1, 2)
@@ -114,13 +116,13 @@ def test_accept_timeout_reports_each_callers_own_job() -> None:
 
 def test_every_enqueue_field_is_shared_or_unbatchable() -> None:
     """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
-    assert sorted(it.name for it in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
+    assert sorted(item.name for item in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 
 
 @pytest.mark.parametrize("field", [*SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 def test_calls_that_differ_in_any_field_are_not_batched(field: str) -> None:
-    said: dict[str, Any] = {field: "something"}
-    other = batch_key(replace(call(2), **said))
+    changes: dict[str, Any] = {field: "something"}
+    other = batch_key(replace(call(2), **changes))
     assert batch_key(call(1)) not in (None, other)
     assert (other is None) == (field in UNBATCHABLE_FIELDS)
 
@@ -128,7 +130,7 @@ def test_calls_that_differ_in_any_field_are_not_batched(field: str) -> None:
 def test_batching_does_not_modify_the_first_call() -> None:
     async def main() -> None:
         first = call(1)
-        joined(first, call(2))
+        make_batches(first, call(2))
         assert first == call(1)
 
     asyncio.run(main())

@@ -13,15 +13,15 @@ from zhero.errors import Bug, NotRunning
 from zhero.runtime.callers import CALLS_PER_ITERATION, Callers
 
 
-class Desk:
+class FakeEngine:
     """A fake engine that records the calls it receives. Create it on a running loop."""
 
     def __init__(self) -> None:
         self.calls: dict[int, Call] = {}
-        self.given_up: list[int] = []
-        self.callers = Callers(self._put, lambda: None, self.given_up.append, lambda: NotRunning("stopped"))
+        self.abandoned: list[int] = []
+        self.callers = Callers(self._put, lambda: None, self.abandoned.append, lambda: NotRunning("stopped"))
         self.callers.open()
-        self.soon = self.callers.mailbox.put
+        self.submit_threadsafe = self.callers.mailbox.put
 
     def _put(self, ref: int, call: Call) -> None:
         if isinstance(call, Enqueue) and call.task == "bug":
@@ -33,20 +33,20 @@ def enqueue(*jobs: int, task: str = "t") -> Enqueue:
     return Enqueue(task, [(JobId(job), NO_PARAMS) for job in jobs])
 
 
-async def turns(count: int = 3) -> None:
+async def yield_to_loop(count: int = 3) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 def test_consecutive_enqueues_from_threads_are_batched() -> None:
     async def main() -> None:
-        desk = Desk()
+        engine = FakeEngine()
         others: list[Call] = [enqueue(3, task="u"), enqueue(4), AwaitResult(JobId(4)), enqueue(5)]
-        first, second, *_ = map(desk.soon, [enqueue(1), enqueue(2), *others])
-        await turns()
-        assert [*desk.calls.values()] == [enqueue(1, 2), *others]
+        first, second, *_ = map(engine.submit_threadsafe, [enqueue(1), enqueue(2), *others])
+        await yield_to_loop()
+        assert [*engine.calls.values()] == [enqueue(1, 2), *others]
         first.cancel()
-        desk.callers.on_reply(Reply(1, Accepted([JobId(1), JobId(2)])))
+        engine.callers.on_reply(Reply(1, Accepted([JobId(1), JobId(2)])))
         assert second.result(0) == Accepted([JobId(2)])
 
     asyncio.run(main())
@@ -54,11 +54,11 @@ def test_consecutive_enqueues_from_threads_are_batched() -> None:
 
 def test_thread_call_runs_after_earlier_loop_callbacks() -> None:
     async def main() -> None:
-        desk, seen = Desk(), list[Call]()
-        desk.soon(enqueue(1))
-        asyncio.get_running_loop().call_soon_threadsafe(lambda: seen.extend(desk.calls.values()))
-        desk.soon(enqueue(2, task="new"))
-        await turns()
+        engine, seen = FakeEngine(), list[Call]()
+        engine.submit_threadsafe(enqueue(1))
+        asyncio.get_running_loop().call_soon_threadsafe(lambda: seen.extend(engine.calls.values()))
+        engine.submit_threadsafe(enqueue(2, task="new"))
+        await yield_to_loop()
         assert enqueue(2, task="new") not in seen
 
     asyncio.run(main())
@@ -67,42 +67,44 @@ def test_thread_call_runs_after_earlier_loop_callbacks() -> None:
 @pytest.mark.parametrize("after", range(3))
 def test_cancelled_call_is_abandoned_in_the_engine(after: int) -> None:
     async def main() -> None:
-        desk = Desk()
-        future = desk.soon(AwaitResult(JobId(1)))
-        await turns(after)
+        engine = FakeEngine()
+        future = engine.submit_threadsafe(AwaitResult(JobId(1)))
+        await yield_to_loop(after)
         future.cancel()
         future.set_result(ActionResult(True))  # the answer may race with the cancellation
-        await turns()
-        assert desk.given_up == [1]
+        await yield_to_loop()
+        assert engine.abandoned == [1]
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("after", range(3))
 def test_pending_calls_fail_after_the_loop_is_closed(after: int) -> None:
-    async def opened() -> Desk:
-        return Desk()
+    async def opened() -> FakeEngine:
+        return FakeEngine()
 
     loop = asyncio.new_event_loop()
-    desk = loop.run_until_complete(opened())
-    futures = [desk.soon(call) for call in (enqueue(1), enqueue(2), AwaitResult(JobId(1)))]
+    engine = loop.run_until_complete(opened())
+    futures = [engine.submit_threadsafe(call) for call in (enqueue(1), enqueue(2), AwaitResult(JobId(1)))]
     for _ in range(after):
         loop.stop()
         loop.run_forever()  # one iteration
     loop.close()
-    desk.callers.close()
-    desk.callers.fail_pending()
-    assert [type(it.exception(0)) for it in (*futures, desk.soon(enqueue(3)))] == [NotRunning] * 4
+    engine.callers.close()
+    engine.callers.fail_pending()
+    assert [type(future.exception(0)) for future in (*futures, engine.submit_threadsafe(enqueue(3)))] == [
+        NotRunning
+    ] * 4
 
 
 def test_engine_exception_reaches_only_its_caller() -> None:
     async def main() -> None:
-        desk = Desk()
-        wrong = desk.soon(enqueue(1, task="bug"))
-        desk.soon(enqueue(2))
-        await turns()
-        assert isinstance(wrong.exception(0), Bug)
-        assert [*desk.calls.values()] == [enqueue(2)]
+        engine = FakeEngine()
+        failing_call = engine.submit_threadsafe(enqueue(1, task="bug"))
+        engine.submit_threadsafe(enqueue(2))
+        await yield_to_loop()
+        assert isinstance(failing_call.exception(0), Bug)
+        assert [*engine.calls.values()] == [enqueue(2)]
 
     asyncio.run(main())
 

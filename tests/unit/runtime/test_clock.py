@@ -13,7 +13,7 @@ HOUR_NS = 3600 * 10**9
 START_NS = 1_800_000_000_123_456_789
 
 
-class Hands:
+class FakeClocks:
     """A wall clock and a steady clock that the test sets."""
 
     def __init__(self) -> None:
@@ -25,15 +25,15 @@ class Hands:
 
 
 @pytest.fixture
-def hands() -> Hands:
-    return Hands()
+def hands() -> FakeClocks:
+    return FakeClocks()
 
 
-def test_clock_starts_at_wall_time_rounded_down(hands: Hands) -> None:
+def test_clock_starts_at_wall_time_rounded_down(hands: FakeClocks) -> None:
     assert hands.clock().now_ms() == 1_800_000_000_123
 
 
-def test_clock_advances_in_whole_milliseconds(hands: Hands) -> None:
+def test_clock_advances_in_whole_milliseconds(hands: FakeClocks) -> None:
     clock = hands.clock()
     hands.steady += 543_210
     assert clock.now_ms() == 1_800_000_000_123
@@ -42,22 +42,22 @@ def test_clock_advances_in_whole_milliseconds(hands: Hands) -> None:
 
 
 @pytest.mark.parametrize("jump_ns", [-24 * HOUR_NS, 24 * HOUR_NS])
-def test_wall_clock_jump_moves_no_deadline(hands: Hands, jump_ns: int) -> None:
+def test_wall_clock_jump_moves_no_deadline(hands: FakeClocks, jump_ns: int) -> None:
     clock = hands.clock()
     due_at_ms = clock.now_ms() + 60_000
-    waits = clock.seconds_until(due_at_ms)
+    delay_s = clock.seconds_until(due_at_ms)
     hands.wall += jump_ns
     assert clock.now_ms() == due_at_ms - 60_000
-    assert clock.seconds_until(due_at_ms) == waits
+    assert clock.seconds_until(due_at_ms) == delay_s
 
 
-def test_wall_ms_follows_the_wall_clock(hands: Hands) -> None:
+def test_wall_ms_follows_the_wall_clock(hands: FakeClocks) -> None:
     clock = hands.clock()
     hands.wall += HOUR_NS
     assert clock.wall_ms() == pytest.approx((START_NS + HOUR_NS) / 1e6, abs=0.001)
 
 
-def test_clock_never_decreases_even_if_its_source_does(hands: Hands) -> None:
+def test_clock_never_decreases_even_if_its_source_does(hands: FakeClocks) -> None:
     clock = hands.clock()
     hands.steady += 10 * HOUR_NS
     seen = clock.now_ms()
@@ -69,7 +69,7 @@ def test_clock_never_decreases_even_if_its_source_does(hands: Hands) -> None:
 
 @pytest.mark.parametrize("span_ms", [1, 7, 1_000, 86_400_000, 10 * 365 * 86_400_000])
 @pytest.mark.parametrize("fraction_ns", [0, 1, 456_789, 999_999])
-def test_sleeping_for_seconds_until_is_never_early(hands: Hands, span_ms: int, fraction_ns: int) -> None:
+def test_sleeping_for_seconds_until_is_never_early(hands: FakeClocks, span_ms: int, fraction_ns: int) -> None:
     hands.wall = START_NS // 1_000_000 * 1_000_000 + fraction_ns
     clock = hands.clock()
     at_ms = clock.now_ms() + span_ms
@@ -80,7 +80,7 @@ def test_sleeping_for_seconds_until_is_never_early(hands: Hands, span_ms: int, f
     assert clock.now_ms() >= at_ms
 
 
-def test_seconds_until_a_past_time_is_zero(hands: Hands) -> None:
+def test_seconds_until_a_past_time_is_zero(hands: FakeClocks) -> None:
     clock = hands.clock()
     assert clock.seconds_until(clock.now_ms()) == 0.0
     assert clock.seconds_until(0) == 0.0
@@ -92,7 +92,7 @@ def test_real_clock_starts_at_wall_time() -> None:
     assert before_ms - 1 <= now_ms <= time.time_ns() // 1_000_000 + 1
 
 
-def test_wall_offset_is_zero_until_wall_clock_is_set(hands: Hands) -> None:
+def test_wall_offset_is_zero_until_wall_clock_is_set(hands: FakeClocks) -> None:
     clock = hands.clock()
     hands.steady += HOUR_NS
     hands.wall += HOUR_NS
@@ -103,11 +103,11 @@ def test_wall_offset_is_zero_until_wall_clock_is_set(hands: Hands) -> None:
     assert clock.wall_offset_ms() == -HOUR_NS // 1_000_000
 
 
-def test_wall_offset_is_unknown_after_a_slow_reading(hands: Hands) -> None:
+def test_wall_offset_is_unknown_after_a_slow_reading(hands: FakeClocks) -> None:
     clock = Clock(lambda: hands.wall, itertools.count(0, 2_000_000).__next__)
     assert clock.wall_offset_ms() is None
 
 
-def test_clock_can_start_at_a_given_time(hands: Hands) -> None:
+def test_clock_can_start_at_a_given_time(hands: FakeClocks) -> None:
     clock = Clock(lambda: hands.wall, lambda: hands.steady, start_at_ms=1_000)
     assert (clock.now_ms(), clock.wall_offset_ms()) == (1_000, 0)

@@ -46,7 +46,7 @@ def test_next_occurrence_matches_debian_cron(text: str, after: str, expected: st
 
 
 def test_time_zone_is_accepted_as_name_or_object() -> None:
-    assert [parse_zone(it) for it in ("Asia/Tokyo", ZoneInfo("Asia/Tokyo"), UTC, "UTC")] == ["Asia/Tokyo"] * 2 + [
+    assert [parse_zone(item) for item in ("Asia/Tokyo", ZoneInfo("Asia/Tokyo"), UTC, "UTC")] == ["Asia/Tokyo"] * 2 + [
         "UTC"
     ] * 2
     assert in_zone(0, "Asia/Tokyo") == datetime(1970, 1, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo"))
@@ -66,7 +66,7 @@ def test_missing_time_zone_data_error_names_the_package(monkeypatch: pytest.Monk
     load_zone.cache_clear()
     zoneinfo.ZoneInfo.clear_cache()
     zoneinfo.reset_tzpath([tmp_path])
-    for name in ["tzdata", *(it for it in sys.modules if it.startswith("tzdata."))]:
+    for name in ["tzdata", *(item for item in sys.modules if item.startswith("tzdata."))]:
         monkeypatch.setitem(sys.modules, name, None)
     try:
         with pytest.raises(TaskInvalid, match=r"^task tick: tz='Europe/Oslo': .*pip install tzdata"):

@@ -48,19 +48,19 @@ def window(zone: str, day: str) -> tuple[datetime, datetime]:
 # --- reference implementation -----------------------------------------------------------------------------------------
 
 
-Clock = tuple[set[int], ...]
+CronFields = tuple[set[int], ...]
 """The minutes, hours, days, months and weekdays that an expression matches."""
 
 
-def clock_of(expression: str) -> Clock:
+def parse_fields(expression: str) -> CronFields:
     lowest = (0, 0, 1, 1, 0)
     return tuple({*values(field, least)} for field, least in zip(expression.split(), lowest, strict=True))
 
 
 def values(field: str, least: int) -> Iterator[int]:
     for part in field.split(","):
-        span, _, step = part.partition("/")
-        first, _, last = span.partition("-")
+        value_range, _, step = part.partition("/")
+        first, _, last = value_range.partition("-")
         low, high = (least, 59) if first == "*" else (number(first), number(last or first))
         yield from range(low, high + 1, int(step or 1))
 
@@ -69,30 +69,30 @@ def number(text: str) -> int:
     return DAYS.index(text) if text in DAYS else int(text)
 
 
-def shows(clock: Clock, at: datetime) -> bool:
+def matches(cron_fields: CronFields, at: datetime) -> bool:
     """Return whether the local time matches the fields."""
-    minutes, hours, days, months, weekdays = clock
+    minutes, hours, days, months, weekdays = cron_fields
     if at.minute not in minutes or at.hour not in hours:
         return False
     return at.day in days and at.month in months and at.isoweekday() % 7 in weekdays
 
 
-def slow_cron(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
+def reference_cron(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
     """List the occurrences by Debian's rules: a `*` minute or hour follows real time, and a fixed time runs once."""
-    place, clock = ZoneInfo(zone), clock_of(expression)
+    time_zone, cron_fields = ZoneInfo(zone), parse_fields(expression)
     if any(field.startswith("*") for field in expression.split()[:2]):
         count = (until - since) // MINUTE
         minutes = (since + number * MINUTE for number in range(1, count + 1))
-        return [at for at in minutes if shows(clock, at.astimezone(place))]
+        return [at for at in minutes if matches(cron_fields, at.astimezone(time_zone))]
     found: set[datetime] = set()
-    shown = (since - timedelta(days=1)).astimezone(place).replace(tzinfo=None)
-    while shown < until.astimezone(place).replace(tzinfo=None):
-        shown += MINUTE
-        if shows(clock, shown):
-            real = shown
-            while real.replace(tzinfo=place).astimezone(UTC).astimezone(place).replace(tzinfo=None) != real:
+    local_time = (since - timedelta(days=1)).astimezone(time_zone).replace(tzinfo=None)
+    while local_time < until.astimezone(time_zone).replace(tzinfo=None):
+        local_time += MINUTE
+        if matches(cron_fields, local_time):
+            real = local_time
+            while real.replace(tzinfo=time_zone).astimezone(UTC).astimezone(time_zone).replace(tzinfo=None) != real:
                 real += MINUTE  # a skipped time runs at the end of the gap
-            found.add(real.replace(tzinfo=place).astimezone(UTC))
+            found.add(real.replace(tzinfo=time_zone).astimezone(UTC))
     return sorted(at for at in found if since < at <= until)
 
 
@@ -106,7 +106,7 @@ def all_until(until: datetime, step: Callable[[datetime], datetime | None], sinc
         at = step(at)
 
 
-def ours(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
+def by_zhero(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
     def step(at: datetime) -> datetime | None:
         found_ms = next_occurrence_ms(f"{expression} {zone}", round(at.timestamp() * 1000))
         return None if found_ms is None else datetime.fromtimestamp(found_ms / 1000, UTC)
@@ -121,31 +121,31 @@ def by_croniter(expression: str, zone: str, since: datetime, until: datetime) ->
 
 def by_apscheduler(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
     names = ("minute", "hour", "day", "month", "day_of_week")
-    place = ZoneInfo(zone)
+    time_zone = ZoneInfo(zone)
     fields: dict[str, Any] = dict(zip(names, expression.split(), strict=True))
-    trigger = CronTrigger(**fields, timezone=place)
+    trigger = CronTrigger(**fields, timezone=time_zone)
 
     def step(at: datetime) -> datetime | None:
-        found = trigger.get_next_fire_time(None, (at + timedelta(seconds=1)).astimezone(place))
+        found = trigger.get_next_fire_time(None, (at + timedelta(seconds=1)).astimezone(time_zone))
         return None if found is None else found.astimezone(UTC)
 
     return list(all_until(until, step, since))
 
 
-def why(library: str, expression: str, zone: str, at: datetime, *, is_ours: bool) -> str:
+def explain_difference(library: str, expression: str, zone: str, at: datetime, *, is_in_zhero: bool) -> str:
     """Return the known reason why only one of zhero and the library runs at this time, or ""."""
 
     def offset(hours: int) -> timedelta:
         return (at - timedelta(hours=hours)).astimezone(ZoneInfo(zone)).utcoffset() or timedelta()
 
     is_fixed = not any(field.startswith("*") for field in expression.split()[:2])
-    if is_fixed and not is_ours and at.astimezone(ZoneInfo(zone)).fold:
+    if is_fixed and not is_in_zhero and at.astimezone(ZoneInfo(zone)).fold:
         return "the library runs twice in a repeated hour"
-    if not is_ours and offset(0) > offset(1):
+    if not is_in_zhero and offset(0) > offset(1):
         return "the library runs later in the hour after a skipped one"
-    if is_fixed and is_ours and offset(0) > offset(1):
+    if is_fixed and is_in_zhero and offset(0) > offset(1):
         return "zhero runs at the end of a skipped hour"
-    if library == "APScheduler" and is_ours and offset(0) > offset(25):
+    if library == "APScheduler" and is_in_zhero and offset(0) > offset(25):
         return "APScheduler skips the first hour of the day after a short day"
     return ""
 
@@ -155,11 +155,15 @@ def test_occurrences_match_the_reference_across_clock_changes(zone: str, day: st
     since, until = window(zone, day)
     same: Counter[str] = Counter()
     for expression in EXPRESSIONS:
-        found = ours(expression, zone, since, until)
-        assert found == slow_cron(expression, zone, since, until), expression
+        found = by_zhero(expression, zone, since, until)
+        assert found == reference_cron(expression, zone, since, until), expression
         for library, others in (("croniter", by_croniter), ("APScheduler", by_apscheduler)):
             differ = set(found) ^ set(others(expression, zone, since, until))
             for at in differ:
-                assert why(library, expression, zone, at, is_ours=at in found), (library, expression, at)
+                assert explain_difference(library, expression, zone, at, is_in_zhero=at in found), (
+                    library,
+                    expression,
+                    at,
+                )
             same[library] += not differ
     assert min(same["croniter"], same["APScheduler"]) > len(EXPRESSIONS) // 2, same

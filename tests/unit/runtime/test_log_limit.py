@@ -20,8 +20,8 @@ class Clock:
 
 
 def joined(number: int) -> PeerJoined:
-    life = Incarnation(NodeId(number.to_bytes(16)), 1, 0)
-    return PeerJoined(MemberInfo(life, f"invented {number}", "tcp://127.0.0.1:1", 1, "0"), number)
+    incarnation = Incarnation(NodeId(number.to_bytes(16)), 1, 0)
+    return PeerJoined(MemberInfo(incarnation, f"invented {number}", "tcp://127.0.0.1:1", 1, "0"), number)
 
 
 @pytest.fixture
@@ -32,48 +32,48 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 def test_invented_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
-    telling = EventLogger(logging.getLogger("zhero"), clock)
+    event_logger = EventLogger(logging.getLogger("zhero"), clock)
     for number in range(10 * LINES_MAX_COUNT):
-        telling.log(joined(number))
+        event_logger.log(joined(number))
     assert len(lines.messages) == LINES_MAX_COUNT + 1
     assert "suppressing the rest" in lines.messages[-1]
     clock.now_s += WINDOW_S
-    telling.log(joined(0))
+    event_logger.log(joined(0))
     assert lines.messages[-2] == f"! cluster log lines were suppressed count={9 * LINES_MAX_COUNT}"
     assert "member joined node=invented 0" in lines.messages[-1]
 
 
 def test_close_logs_the_number_of_suppressed_lines(lines: pytest.LogCaptureFixture) -> None:
-    telling = EventLogger(logging.getLogger("zhero"), Clock())
+    event_logger = EventLogger(logging.getLogger("zhero"), Clock())
     for number in range(LINES_MAX_COUNT + 5):
-        telling.log(joined(number))
-    telling.close()
-    telling.close()
+        event_logger.log(joined(number))
+    event_logger.close()
+    event_logger.close()
     assert [text for text in lines.messages if "suppressed" in text] == ["! cluster log lines were suppressed count=5"]
 
 
 def test_misbehaving_peer_is_logged_once_a_minute(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
-    telling = EventLogger(logging.getLogger("zhero"), clock)
+    event_logger = EventLogger(logging.getLogger("zhero"), clock)
     for number in range(2):
         for _ in range(100):
-            telling.log(PeerMisbehaved(Incarnation(NodeId(bytes(16)), 1, 0), "sent a Put"))
+            event_logger.log(PeerMisbehaved(Incarnation(NodeId(bytes(16)), 1, 0), "sent a Put"))
         assert len(lines.messages) == number + 1
         clock.now_s += WINDOW_S
 
 
 def test_rejection_warnings_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
-    telling = EventLogger(logging.getLogger("zhero"), Clock())
+    event_logger = EventLogger(logging.getLogger("zhero"), Clock())
     for number in range(2 * LINES_MAX_COUNT):
-        telling.warn(f"! rejected by peer endpoint=tcp://127.0.0.1:{number}")
+        event_logger.warn(f"! rejected by peer endpoint=tcp://127.0.0.1:{number}")
     assert len(lines.messages) == LINES_MAX_COUNT + 1
 
 
 def test_job_lines_are_never_suppressed(lines: pytest.LogCaptureFixture) -> None:
-    telling = EventLogger(logging.getLogger("zhero"), Clock())
+    event_logger = EventLogger(logging.getLogger("zhero"), Clock())
     for number in range(2 * LINES_MAX_COUNT):
-        telling.log(joined(number))
+        event_logger.log(joined(number))
     before = len(lines.messages)
     for number in range(LINES_MAX_COUNT + 1):
-        telling.log(JobStarted(JobId(number), "double", announce=True, attempt=1))
+        event_logger.log(JobStarted(JobId(number), "double", announce=True, attempt=1))
     assert len(lines.messages) == before + LINES_MAX_COUNT + 1

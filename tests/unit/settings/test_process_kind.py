@@ -16,7 +16,7 @@ from zhero.settings.resolve import resolve
 
 
 @pytest.fixture(autouse=True)
-def no_marks(monkeypatch: pytest.MonkeyPatch) -> None:
+def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("WERKZEUG_RUN_MAIN", "RUN_MAIN", "FLASK_DEBUG"):
         monkeypatch.delenv(name, raising=False)
 
@@ -52,7 +52,7 @@ def test_reloader_is_detected_from_command_and_environment(
 def test_reloader_is_isolated_despite_explicit_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reloader's child process needs the port and the journal."""
     monkeypatch.chdir(tmp_path)
-    said = {
+    arguments = {
         "cluster": "shop",
         "bind": "tcp://10.0.0.3:7040",
         "advertise": "tcp://203.0.113.5:7040",
@@ -61,23 +61,25 @@ def test_reloader_is_isolated_despite_explicit_settings(tmp_path: Path, monkeypa
         "durability": "power",
         "insecure": True,
     }
-    assert resolve(**said).cluster == "shop"
+    assert resolve(**arguments).cluster == "shop"
     monkeypatch.setattr(sys, "argv", ["manage.py", "runserver"])
-    alone = resolve(**said)
-    assert alone.cluster not in ("shop", resolve(cluster="blog").cluster)
-    assert (alone.bind, alone.advertise, alone.join) == ("tcp://127.0.0.1:0", None, ())
-    assert (alone.data_dir, alone.durability, alone.uses_journal_slot) == (None, "memory", False)
-    assert alone.workers == 0
-    assert "debug reloader" in alone.origins["cluster"]
+    isolated = resolve(**arguments)
+    assert isolated.cluster not in ("shop", resolve(cluster="blog").cluster)
+    assert (isolated.bind, isolated.advertise, isolated.join) == ("tcp://127.0.0.1:0", None, ())
+    assert (isolated.data_dir, isolated.durability, isolated.uses_journal_slot) == (None, "memory", False)
+    assert isolated.workers == 0
+    assert "debug reloader" in isolated.origins["cluster"]
 
 
 @pytest.mark.parametrize("command", [("-m", "unittest", "test_it"), ("manage.py", "test")])
 def test_unittest_and_django_test_runners_are_detected(command: tuple[str, ...], tmp_path: Path) -> None:
-    tell = "from zhero.settings.process_kind import is_test; print(is_test())\n"
+    program = "from zhero.settings.process_kind import is_test; print(is_test())\n"
     for name in ("test_it.py", "manage.py"):
-        (tmp_path / name).write_text(tell)
-    ran = subprocess.run([sys.executable, *command], cwd=tmp_path, env={**os.environ}, capture_output=True, text=True)
-    assert "True" in ran.stdout
+        (tmp_path / name).write_text(program)
+    result = subprocess.run(
+        [sys.executable, *command], cwd=tmp_path, env={**os.environ}, capture_output=True, text=True
+    )
+    assert "True" in result.stdout
     assert not is_test()
 
 
@@ -106,8 +108,8 @@ def test_subprocesses_share_the_cluster_of_their_test_run(command: str, tmp_path
         (tmp_path / name).write_text(program)
 
     def clusters(*arguments: str) -> list[str]:
-        ran = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, timeout=60)
-        return [line for line in ran.stdout.splitlines() if line.startswith("cluster ")]
+        result = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+        return [line for line in result.stdout.splitlines() if line.startswith("cluster ")]
 
     runner, child = clusters(*command.split())
     assert runner == child

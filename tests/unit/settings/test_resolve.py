@@ -20,7 +20,7 @@ from zhero.settings.resolve import Settings, resolve
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Use an empty project as the working directory, with no settings in the environment."""
-    for name in [it for it in os.environ if it.startswith("ZHERO_")]:
+    for name in [variable for variable in os.environ if variable.startswith("ZHERO_")]:
         monkeypatch.delenv(name)
     folder = tmp_path / "shop"
     folder.mkdir()
@@ -32,9 +32,9 @@ def origin_of(settings: Settings, setting: str) -> str:
     return next(origin for name, _, origin in settings.explain() if name == setting)
 
 
-def problem(**given: object) -> str:
+def error_for(**arguments: object) -> str:
     with pytest.raises(ConfigError) as caught:
-        resolve(**given)
+        resolve(**arguments)
     return str(caught.value)
 
 
@@ -91,10 +91,10 @@ def test_default_cluster_name_comes_from_project_name_and_path(project: Path) ->
 
 def test_subfolders_share_the_cluster_of_their_project(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "pyproject.toml").touch()
-    above = resolve().cluster
+    root_cluster = resolve().cluster
     (project / "a" / "b").mkdir(parents=True)
     monkeypatch.chdir(project / "a" / "b")
-    assert resolve().cluster == above
+    assert resolve().cluster == root_cluster
 
 
 def test_same_named_projects_in_different_folders_get_different_clusters(
@@ -168,14 +168,14 @@ def test_nearest_project_file_is_used(project: Path, monkeypatch: pytest.MonkeyP
 def test_settings_in_both_files_are_rejected(project: Path) -> None:
     (project / "zhero.toml").write_text("workers = 5\n")
     (project / "pyproject.toml").write_text("[tool.zhero]\nworkers = 5\n")
-    assert "keep one of the two" in problem()
+    assert "keep one of the two" in error_for()
 
 
 # --- values -------------------------------------------------------------------------------------------------------
 
 
 def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    told = {
+    variables = {
         "NAME": "web 1",
         "TASKS": f"jobs{os.pathsep}/srv/more",
         "BIND": "tcp://0.0.0.0:7040",
@@ -205,7 +205,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "KEY_FILE": "",
         "ALLOW": "",
     }
-    for variable, text in told.items():
+    for variable, text in variables.items():
         monkeypatch.setenv(f"ZHERO_{variable}", text)
     settings = resolve()
     assert [(name, value) for name, value, _ in settings.explain()] == [
@@ -240,7 +240,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
     ]
     others = ("secret_file", "insecure", "key_file", "allow")  # The security settings exclude each other.
     origins = [origin for name, _, origin in settings.explain() if name not in others]
-    assert origins == [f"ZHERO_{variable}" for variable in told if variable.lower() not in others]
+    assert origins == [f"ZHERO_{variable}" for variable in variables if variable.lower() not in others]
 
 
 def test_file_sets_settings_with_paths_relative_to_it(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -306,8 +306,8 @@ def test_timedelta_and_path_objects_are_accepted(project: Path) -> None:
 
 
 def test_engine_limits_follow_the_settings() -> None:
-    spans = {"accept_timeout": 0.2501, "solo_after": timedelta(seconds=7)}
-    limits = resolve(max_jobs=10, max_bytes=1000, max_payload=100, id_ttl=1.5, backups=2, **spans).limits
+    durations = {"accept_timeout": 0.2501, "solo_after": timedelta(seconds=7)}
+    limits = resolve(max_jobs=10, max_bytes=1000, max_payload=100, id_ttl=1.5, backups=2, **durations).limits
     assert (limits.jobs_max, limits.jobs_max_bytes, limits.payload_max_bytes) == (10, 1000, 100)
     assert (limits.backups, limits.accept_timeout_ms, limits.solo_after_ms) == (2, 251, 7000)
     assert limits.id_ttl_ms == 1500
@@ -320,14 +320,14 @@ def test_any_loopback_address_can_be_bound(bind: str) -> None:
 
 @pytest.mark.parametrize("bind", ["tcp://0.0.0.0:7040", "tcp://*:0", "tcp://10.0.0.7:7040", "tcp://[::]:7040"])
 def test_public_address_requires_a_secret_or_insecure(bind: str) -> None:
-    told = problem(bind=bind)
-    assert bind in told
-    assert "(argument)" in told
-    assert "zhero keygen" in told
-    assert "insecure = true" in told
+    message = error_for(bind=bind)
+    assert bind in message
+    assert "(argument)" in message
+    assert "zhero keygen" in message
+    assert "insecure = true" in message
     assert resolve(bind=bind, insecure=True).bind == bind
     assert resolve(bind=bind, secret=generate()).bind == bind
-    assert "advertise" in problem(advertise="tcp://203.0.113.5:0")
+    assert "advertise" in error_for(advertise="tcp://203.0.113.5:0")
 
 
 def test_secret_appears_in_no_repr_or_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -336,7 +336,7 @@ def test_secret_appears_in_no_repr_or_error(monkeypatch: pytest.MonkeyPatch) -> 
     settings = resolve()
     assert key not in f"{settings!r} {settings.secret} {settings.explain()}"
     for bad in ("hunter2 hunter", key[:-1]):
-        assert bad[:7] not in problem(secret=[key, bad + "\n"])
+        assert bad[:7] not in error_for(secret=[key, bad + "\n"])
 
 
 def test_first_source_with_a_security_setting_wins(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -344,9 +344,9 @@ def test_first_source_with_a_security_setting_wins(project: Path, monkeypatch: p
     (project / "zhero.toml").write_text("insecure = true\n")
     assert (resolve().insecure, resolve().secret is not None) == (False, True)
     assert (resolve(insecure=True).insecure, resolve(insecure=True).secret) == (True, None)
-    assert "keep one" in problem(insecure=True, secret=generate())
+    assert "keep one" in error_for(insecure=True, secret=generate())
     (project / "zhero.toml").write_text(f'secret = "{generate()}"\n')
-    assert "secret_file" in problem()
+    assert "secret_file" in error_for()
 
 
 @pytest.mark.parametrize("begin", [PREFIX, SECRET_PREFIX])
@@ -356,18 +356,18 @@ def test_key_passed_as_a_path_is_redacted(begin: str, project: Path, monkeypatch
     public = make_key_file(own)
     listed.write_text(f"{public}\n{key}\n")
     listed.chmod(0o600)
-    for given in (
+    for arguments in (
         {"secret_file": key},
         {"key_file": key, "allow": public},
         {"key_file": own, "allow": key},
         {"key_file": own, "allow": str(listed)},
         {"runtime_dir": project, "bind": key},
     ):
-        told = problem(**given)
-        assert key[-20:] not in told
-        assert f"{begin}(hidden)" in told
+        message = error_for(**arguments)
+        assert key[-20:] not in message
+        assert f"{begin}(hidden)" in message
     monkeypatch.setenv("ZHERO_SECRET_FILE", key)
-    assert key[-20:] not in problem()
+    assert key[-20:] not in error_for()
 
 
 def test_secret_file_is_read_completely_or_rejected(project: Path) -> None:
@@ -378,19 +378,19 @@ def test_secret_file_is_read_completely_or_rejected(project: Path) -> None:
     assert resolve(secret_file=file).secret == Secret((first, second))
     for text in ("", "short\n", f"{first[:-2]}\n", "\n".join([first] * 9), "\udcff" * 3):
         file.write_bytes(text.encode("utf-8", "surrogateescape"))
-        assert str(file) in problem(secret_file=file)
-        assert first[:-2] not in problem(secret_file=file)
+        assert str(file) in error_for(secret_file=file)
+        assert first[:-2] not in error_for(secret_file=file)
     file.write_text(first)
     file.chmod(0o622)
-    assert "chmod 600" in problem(secret_file=file)
-    assert "can't be read" in problem(secret_file=project / "none")
+    assert "chmod 600" in error_for(secret_file=file)
+    assert "can't be read" in error_for(secret_file=project / "none")
 
 
 def test_advertised_port_requires_a_fixed_bind_port() -> None:
     key = generate()
-    told = problem(advertise="tcp://203.0.113.5:9000", secret=key)
-    assert "advertise = 'tcp://203.0.113.5:9000' (argument)" in told
-    assert "port 0" in told
+    message = error_for(advertise="tcp://203.0.113.5:9000", secret=key)
+    assert "advertise = 'tcp://203.0.113.5:9000' (argument)" in message
+    assert "port 0" in message
     bound = resolve(advertise="tcp://203.0.113.5:9000", bind="tcp://127.0.0.1:7040", secret=key)
     assert bound.advertise == "tcp://203.0.113.5:9000"
     assert resolve(advertise="tcp://web-1:0", secret=key).advertise == "tcp://web-1:0"
@@ -398,7 +398,7 @@ def test_advertised_port_requires_a_fixed_bind_port() -> None:
 
 # --- errors -----------------------------------------------------------------------------------------------------------
 
-WRONG: list[tuple[str, object, str]] = [
+INVALID_VALUES: list[tuple[str, object, str]] = [
     ("name", "", "1 to 200 printable characters"),
     ("name", "a\nb", "printable"),
     ("name", " a", "without leading or trailing spaces"),
@@ -458,11 +458,11 @@ WRONG: list[tuple[str, object, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("setting", "value", "right"), WRONG)
-def test_invalid_value_error_describes_valid_values(setting: str, value: object, right: str) -> None:
-    told = problem(**{setting: value})
-    assert told.startswith(f"{setting} = {value!r} (argument): must be ")
-    assert right in told
+@pytest.mark.parametrize(("setting", "value", "expected"), INVALID_VALUES)
+def test_invalid_value_error_describes_valid_values(setting: str, value: object, expected: str) -> None:
+    message = error_for(**{setting: value})
+    assert message.startswith(f"{setting} = {value!r} (argument): must be ")
+    assert expected in message
 
 
 @pytest.mark.parametrize(
@@ -471,22 +471,22 @@ def test_invalid_value_error_describes_valid_values(setting: str, value: object,
 )
 def test_invalid_variable_error_names_the_variable(variable: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
-    assert f"(ZHERO_{variable}): must be " in problem()
+    assert f"(ZHERO_{variable}): must be " in error_for()
 
 
 def test_invalid_value_in_a_file_names_the_file(project: Path) -> None:
     (project / "pyproject.toml").write_text('[tool.zhero]\nworkers = "8"\n')
-    told = problem()
-    assert told.startswith(f"workers = '8' ([tool.zhero] in {project / 'pyproject.toml'}): must be a whole number")
+    message = error_for()
+    assert message.startswith(f"workers = '8' ([tool.zhero] in {project / 'pyproject.toml'}): must be a whole number")
 
 
 def test_unknown_argument_gets_a_suggestion() -> None:
-    assert problem(worker=3) == "unknown argument worker: did you mean workers?"
+    assert error_for(worker=3) == "unknown argument worker: did you mean workers?"
 
 
 def test_unknown_variable_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKRES", "3")
-    assert problem() == "unknown environment variable ZHERO_WORKRES: did you mean ZHERO_WORKERS?"
+    assert error_for() == "unknown environment variable ZHERO_WORKRES: did you mean ZHERO_WORKERS?"
 
 
 def test_kubernetes_service_links_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -513,12 +513,12 @@ def test_variable_resembling_a_service_link_is_rejected(
     variable: str, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
-    assert f"unknown environment variable ZHERO_{variable}: " in problem()
+    assert f"unknown environment variable ZHERO_{variable}: " in error_for()
 
 
 def test_unknown_setting_in_a_file_gets_a_suggestion(project: Path) -> None:
     (project / "zhero.toml").write_text("max_job = 3\n")
-    assert problem() == f"unknown setting max_job ({project / 'zhero.toml'}): did you mean max_jobs?"
+    assert error_for() == f"unknown setting max_job ({project / 'zhero.toml'}): did you mean max_jobs?"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
@@ -543,28 +543,28 @@ def test_windows_encodings_and_line_endings_are_accepted(encoding: str, line_end
 
 
 def test_unsupported_encoding_error_names_line_and_fix(project: Path) -> None:
-    cure = "line 2 is not UTF-8: save the file as UTF-8"
+    advice = "line 2 is not UTF-8: save the file as UTF-8"
     secret = project / "keys"
     secret.write_bytes("# one\nein Geheimnis für alle\n".encode("cp1252"))
     secret.chmod(0o600)
-    assert problem(secret_file=secret) == f"secret_file {secret} can't be read: {cure}"
+    assert error_for(secret_file=secret) == f"secret_file {secret} can't be read: {advice}"
     file = project / "zhero.toml"
     file.write_bytes('workers = 5\nname = "büro"\n'.encode("cp1252"))
-    assert problem() == f"cannot read settings from {file}: {cure}"
+    assert error_for() == f"cannot read settings from {file}: {advice}"
 
 
 def test_unknown_setting_without_close_match_lists_valid_names(project: Path) -> None:
     (project / "zhero.toml").write_text("qqq = 3\n")
-    assert "valid names are name, tasks, bind" in problem()
+    assert "valid names are name, tasks, bind" in error_for()
 
 
 @pytest.mark.parametrize("text", ["workers = ", "\udcff"])
 def test_invalid_toml_error_names_the_file(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_bytes(text.encode(errors="surrogateescape"))
-    assert f"cannot read settings from {project / 'pyproject.toml'}: " in problem()
+    assert f"cannot read settings from {project / 'pyproject.toml'}: " in error_for()
 
 
 @pytest.mark.parametrize("text", ["tool = 1", "[tool]\nzhero = 1"])
 def test_non_table_section_is_rejected(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_text(text)
-    assert "must be a table" in problem()
+    assert "must be a table" in error_for()

@@ -14,7 +14,7 @@ from zhero.runtime.execution.handlers import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
 
-from ..test_executor import Stage
+from ..test_executor import Harness
 
 Where = Literal["async", "thread", "process"]
 
@@ -56,10 +56,10 @@ class InClassForm(Task):
         raise ERRORS[which]
 
 
-def ran(it: Task, which: str) -> RunReport:
+def run_failing(failing_task: Task, which: str) -> RunReport:
     async def scenario() -> RunReport:
-        async with Stage(it.handler(None)) as stage:
-            return await stage.run(it.name, which=which)
+        async with Harness(failing_task.handler(None)) as stage:
+            return await stage.run(failing_task.name, which=which)
 
     return asyncio.run(scenario())
 
@@ -78,7 +78,7 @@ def ran(it: Task, which: str) -> RunReport:
 def test_exception_type_decides_retry_or_dead_letter(
     failing_task: Task, which: str, disposition: Disposition, status: Status, kind: str
 ) -> None:
-    finished = ran(failing_task, which)
+    finished = run_failing(failing_task, which)
     failure = finished.outcome.failure
     assert failure is not None
     assert (finished.disposition, finished.outcome.status, failure.kind) == (disposition, status, kind)
@@ -107,7 +107,7 @@ def test_discard_records_the_traceback_of_its_cause() -> None:
             raise Discard("it is gone") from error
 
     async def scenario() -> RunReport:
-        async with Stage(discards.handler(None)) as stage:
+        async with Harness(discards.handler(None)) as stage:
             return await stage.run("discards")
 
     failure = asyncio.run(scenario()).outcome.failure

@@ -15,7 +15,7 @@ from zhero.core.schema.requests import Enqueue, Leave
 from zhero.core.schema.values import NO_PARAMS, JobId, TaskSpec
 from zhero.tasks.function_names import function_name
 
-from ..cluster import ALL, ONCE, Cluster, Peer, T, formed
+from ..cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
 OLD = TaskSpec("clean")
@@ -24,14 +24,14 @@ OLD = TaskSpec("clean")
 
 def two_programs(*blogs: str, spec: TaskSpec = BLOG) -> Cluster:
     """Return a cluster of three nodes with the shop's task, in which the named nodes have `spec` instead."""
-    cluster = formed("a", "b", "c", specs=(SHOP,))
+    cluster = form_cluster("a", "b", "c", specs=(SHOP,))
     for name in blogs:
         cluster.peers[name].define(T, ONCE, ALL, spec)
     cluster.run(3_000)
     return cluster
 
 
-def put(peer: Peer, function: str, count: int = 30, delay_ms: int = 0) -> list[JobId]:
+def enqueue_jobs(peer: Peer, function: str, count: int = 30, delay_ms: int = 0) -> list[JobId]:
     """Enqueue jobs for the given function, and return their ids."""
     jobs = [peer.cluster.new_id() for _ in range(count)]
     peer.ask(Enqueue("clean", [(job, NO_PARAMS) for job in jobs], delay_ms=delay_ms, function=function))
@@ -42,37 +42,41 @@ def put(peer: Peer, function: str, count: int = 30, delay_ms: int = 0) -> list[J
 def test_jobs_go_to_members_that_have_their_function(delay_ms: int) -> None:
     cluster = two_programs("c")
     a, _, c = cluster.peers.values()
-    of_shop, of_blog, of_any = put(a, "shop:clean", 30, delay_ms), put(a, "blog:clean", 30, delay_ms), put(c, "", 60)
+    shop_jobs, blog_jobs, unbound_jobs = (
+        enqueue_jobs(a, "shop:clean", 30, delay_ms),
+        enqueue_jobs(a, "blog:clean", 30, delay_ms),
+        enqueue_jobs(c, "", 60),
+    )
     cluster.run(10_000)
-    assert set(cluster.shares(of_shop)) == {"a", "b"}
-    assert cluster.shares(of_blog) == {"c": 30}
-    assert set(cluster.shares(of_any)) == {"a", "b", "c"}
-    assert not any(peer.told(FunctionMissing) for peer in cluster.peers.values())
-    assert c.told(TaskMixed) == [TaskMixed("clean", 2, ("blog:clean", "shop:clean"))]
+    assert set(cluster.runs_by_peer(shop_jobs)) == {"a", "b"}
+    assert cluster.runs_by_peer(blog_jobs) == {"c": 30}
+    assert set(cluster.runs_by_peer(unbound_jobs)) == {"a", "b", "c"}
+    assert not any(peer.events_of(FunctionMissing) for peer in cluster.peers.values())
+    assert c.events_of(TaskMixed) == [TaskMixed("clean", 2, ("blog:clean", "shop:clean"))]
 
 
 def test_job_waits_for_a_busy_member_with_its_function() -> None:
     cluster = two_programs("b", "c")
     for peer in cluster.peers.values():
-        peer.works_ms = 500
-    jobs = put(cluster.peers["b"], "shop:clean", 20)
+        peer.run_duration_ms = 500
+    jobs = enqueue_jobs(cluster.peers["b"], "shop:clean", 20)
     cluster.run(20_000)
-    assert cluster.shares(jobs) == {"a": 20}
+    assert cluster.runs_by_peer(jobs) == {"a": 20}
 
 
 def test_missing_function_falls_back_to_name_and_warns_once() -> None:
     cluster = two_programs("b", "c")
     a, b, c = cluster.peers.values()
-    jobs = put(a, "shop:clean", 10, delay_ms=5_000)
+    jobs = enqueue_jobs(a, "shop:clean", 10, delay_ms=5_000)
     ref = a.ask(Leave(1_000))
     cluster.until(lambda: ref in a.replies)
-    jobs += put(b, "shop:clean", 10)
+    jobs += enqueue_jobs(b, "shop:clean", 10)
     cluster.run(20_000)
-    assert cluster.shares(jobs).total() == 20
-    assert set(cluster.shares(jobs)) == {"b", "c"}
-    told = [fact for peer in (b, c) for fact in peer.told(FunctionMissing)]
-    assert set(map(repr, told)) == {repr(FunctionMissing("clean", "shop:clean", "blog:clean"))}
-    assert all(len(peer.told(FunctionMissing)) <= 1 for peer in (b, c))
+    assert cluster.runs_by_peer(jobs).total() == 20
+    assert set(cluster.runs_by_peer(jobs)) == {"b", "c"}
+    events = [event for peer in (b, c) for event in peer.events_of(FunctionMissing)]
+    assert set(map(repr, events)) == {repr(FunctionMissing("clean", "shop:clean", "blog:clean"))}
+    assert all(len(peer.events_of(FunctionMissing)) <= 1 for peer in (b, c))
 
 
 def test_member_without_workers_does_not_block_fallback() -> None:
@@ -81,29 +85,29 @@ def test_member_without_workers_does_not_block_fallback() -> None:
     a, b, _ = cluster.peers.values()
     a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
     cluster.run(2_000)
-    jobs = put(a, "shop:clean") + put(b, "shop:clean")
+    jobs = enqueue_jobs(a, "shop:clean") + enqueue_jobs(b, "shop:clean")
     cluster.run(10_000)
-    assert set(cluster.shares(jobs)) == {"b", "c"}
-    assert cluster.shares(jobs).total() == 60
+    assert set(cluster.runs_by_peer(jobs)) == {"b", "c"}
+    assert cluster.runs_by_peer(jobs).total() == 60
 
 
 def test_broadcast_runs_only_on_members_with_the_function() -> None:
-    everywhere = [TaskSpec(it.name, "all", function=it.function) for it in (SHOP, BLOG)]
-    cluster = formed("a", "b", "c", specs=(everywhere[0],))
+    everywhere = [TaskSpec(item.name, "all", function=item.function) for item in (SHOP, BLOG)]
+    cluster = form_cluster("a", "b", "c", specs=(everywhere[0],))
     cluster.peers["c"].define(T, ONCE, ALL, everywhere[1])
     cluster.run(3_000)
-    (job,) = put(cluster.peers["a"], "shop:clean", 1)
+    (job,) = enqueue_jobs(cluster.peers["a"], "shop:clean", 1)
     cluster.run(5_000)
-    ran = [it.peer for it in cluster.begun if it.run.header.task == "clean" and it.run.job != job]
+    ran = [item.peer for item in cluster.started_runs if item.run.header.task == "clean" and item.run.job != job]
     assert sorted(ran) == ["a", "b"]
 
 
 def test_members_without_function_names_run_any_job() -> None:
     cluster = two_programs("b", "c", spec=OLD)
-    jobs = put(cluster.peers["a"], "shop:clean", 60) + put(cluster.peers["b"], "", 60)
+    jobs = enqueue_jobs(cluster.peers["a"], "shop:clean", 60) + enqueue_jobs(cluster.peers["b"], "", 60)
     cluster.run(10_000)
-    assert set(cluster.shares(jobs)) == {"a", "b", "c"}
-    assert not any(peer.told(TaskMixed) + peer.told(FunctionMissing) for peer in cluster.peers.values())
+    assert set(cluster.runs_by_peer(jobs)) == {"a", "b", "c"}
+    assert not any(peer.events_of(TaskMixed) + peer.events_of(FunctionMissing) for peer in cluster.peers.values())
 
 
 # --- function names ---------------------------------------------------------------------------------------------------
@@ -119,7 +123,7 @@ if __name__ == "__main__":
 """
 
 
-def told(*command: str | Path, cwd: Path) -> str:
+def run_python(*command: str | Path, cwd: Path) -> str:
     return subprocess.run(
         [sys.executable, *map(str, command)], cwd=cwd, capture_output=True, text=True, check=True
     ).stdout.strip()
@@ -134,10 +138,10 @@ def test_function_name_does_not_depend_on_how_python_started(tmp_path: Path) -> 
         (project / "zhero.toml").touch()
         (project / "app" / "jobs.py").write_text(PROGRAM)
         names |= {
-            told("app/jobs.py", cwd=project),
-            told(project / "app" / "jobs.py", cwd=project / "app"),
-            told("-m", "app.jobs", cwd=project),
-            told("-c", "from app.jobs import clean; print(clean.function_name)", cwd=project),
+            run_python("app/jobs.py", cwd=project),
+            run_python(project / "app" / "jobs.py", cwd=project / "app"),
+            run_python("-m", "app.jobs", cwd=project),
+            run_python("-c", "from app.jobs import clean; print(clean.function_name)", cwd=project),
         }
     assert names == {"app.jobs:clean"}
 
@@ -146,13 +150,13 @@ def test_unimportable_task_file_is_named_by_project_path(tmp_path: Path, monkeyp
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "clean.py").write_text(PROGRAM)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", [it for it in sys.path if it])
+    monkeypatch.setattr(sys, "path", [item for item in sys.path if item])
     node = zhero.Node(tasks="tasks")
     assert node.tasks["clean"].function_name == "tasks.clean:clean"
 
 
 def test_programs_without_a_file_are_named_by_their_source(tmp_path: Path) -> None:
-    one, same, other = (told("-c", PROGRAM + more, cwd=tmp_path) for more in ("", "", "\n"))
+    one, same, other = (run_python("-c", PROGRAM + more, cwd=tmp_path) for more in ("", "", "\n"))
     assert one == same != other
 
 

@@ -26,10 +26,10 @@ from ..hub import FakeHub
 @pytest.fixture
 def hub() -> Iterator[FakeHub]:
     """A fake node, registered as the only running node."""
-    made = FakeHub()
-    running_nodes.append(made)
-    yield made
-    running_nodes.remove(made)
+    fake = FakeHub()
+    running_nodes.append(fake)
+    yield fake
+    running_nodes.remove(fake)
 
 
 @task
@@ -43,7 +43,7 @@ def add(a: int, b: int = 1) -> int:
     return a + b
 
 
-def passes_on(function: Callable[..., Any]) -> Callable[..., Any]:
+def forwarding(function: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
@@ -51,7 +51,7 @@ def passes_on(function: Callable[..., Any]) -> Callable[..., Any]:
     return inner
 
 
-decorated = passes_on(send_email)
+decorated = forwarding(send_email)
 
 
 class Mailer:
@@ -118,14 +118,14 @@ def test_task_is_pickled_and_copied_by_name(made: Task) -> None:
 
 
 def test_pickled_copy_keeps_its_job_options(hub: FakeHub) -> None:
-    twin = pickle.loads(pickle.dumps(add.options(priority=3).on(hub).options(run_in=2)))
-    assert (twin.job_options.priority, twin.job_options.run_in_ms, twin.definition) == (3, 2000, add.definition)
-    assert twin(1, 2) == 3
+    clone = pickle.loads(pickle.dumps(add.options(priority=3).on(hub).options(run_in=2)))
+    assert (clone.job_options.priority, clone.job_options.run_in_ms, clone.definition) == (3, 2000, add.definition)
+    assert clone(1, 2) == 3
 
 
 def test_method_task_is_pickled_with_its_object() -> None:
-    it = pickle.loads(pickle.dumps(Mailer("bob").send))
-    assert asyncio.run(it("ann")) == "bob -> ann"
+    restored = pickle.loads(pickle.dumps(Mailer("bob").send))
+    assert asyncio.run(restored("ann")) == "bob -> ann"
 
 
 class Sized(Task):
@@ -139,8 +139,8 @@ class Sized(Task):
 
 
 def test_class_task_is_pickled_with_its_attributes() -> None:
-    it = pickle.loads(pickle.dumps(Sized(7).options(priority=2)))
-    assert (it.run(3), it.job_options.priority, it.spec) == (21, 2, Sized(1).spec)
+    restored = pickle.loads(pickle.dumps(Sized(7).options(priority=2)))
+    assert (restored.run(3), restored.job_options.priority, restored.spec) == (21, 2, Sized(1).spec)
 
 
 def test_task_can_be_mocked_like_a_function() -> None:
@@ -215,7 +215,7 @@ def test_unbound_method_task_is_rejected_with_advice(use: Callable[[], object], 
 
 
 def test_same_method_of_two_objects_is_a_duplicate_task() -> None:
-    assert [it.name for it in load([mailer.send, mailer.send, mailer.send.options(priority=3)])] == ["send"]
+    assert [restored.name for restored in load([mailer.send, mailer.send, mailer.send.options(priority=3)])] == ["send"]
     with pytest.raises(TaskDuplicate):
         load([mailer.send, Mailer("bob").send])
 

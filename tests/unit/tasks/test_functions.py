@@ -16,7 +16,7 @@ from zhero.tasks.signature import Signature
 Function = Callable[..., Any]
 
 
-def passes_on(function: Function) -> Function:
+def forwards(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
@@ -24,7 +24,7 @@ def passes_on(function: Function) -> Function:
     return inner
 
 
-def passes_on_by_a_helper(function: Function) -> Function:
+def forwards_through_helper(function: Function) -> Function:
     """Pass the function to a helper as its first argument, as retry, timer and thread decorators do."""
 
     @functools.wraps(function)
@@ -34,7 +34,7 @@ def passes_on_by_a_helper(function: Function) -> Function:
     return inner
 
 
-def gives_first(function: Function) -> Function:
+def injects_first(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return function("given", *args, **kwargs)
@@ -42,7 +42,7 @@ def gives_first(function: Function) -> Function:
     return inner
 
 
-def gives_session(function: Function) -> Function:
+def injects_session(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return function(*args, session="given", **kwargs)
@@ -50,7 +50,7 @@ def gives_session(function: Function) -> Function:
     return inner
 
 
-def puts_session(function: Function) -> Function:
+def sets_session(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         kwargs["session"] = "given"
@@ -59,7 +59,7 @@ def puts_session(function: Function) -> Function:
     return inner
 
 
-def offers_session(function: Function) -> Function:
+def defaults_session(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         kwargs.setdefault("session", "given")
@@ -100,7 +100,7 @@ def takes_one(function: Function) -> Function:
     return inner
 
 
-def looks_at_the_first(function: Function) -> Function:
+def reads_first_argument(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return args[0], *function(*args, **kwargs)
@@ -138,24 +138,24 @@ def session_last(number: int, session: str) -> tuple[Any, ...]:
 @pytest.mark.parametrize(
     ("function", "args", "kwargs", "result"),
     [
-        (passes_on(session_last), (7, "mine"), {}, (7, "mine")),
-        (passes_on_by_a_helper(session_last), (7,), {"session": "mine"}, (7, "mine")),
-        (gives_first(session_first), (7,), {}, ("given", 7)),
-        (gives_first(session_first), (), {"number": 7}, ("given", 7)),
-        (gives_first(passes_on(session_first)), (7,), {}, ("given", 7)),
-        (passes_on(gives_first(session_first)), (7,), {}, ("given", 7)),
+        (forwards(session_last), (7, "mine"), {}, (7, "mine")),
+        (forwards_through_helper(session_last), (7,), {"session": "mine"}, (7, "mine")),
+        (injects_first(session_first), (7,), {}, ("given", 7)),
+        (injects_first(session_first), (), {"number": 7}, ("given", 7)),
+        (injects_first(forwards(session_first)), (7,), {}, ("given", 7)),
+        (forwards(injects_first(session_first)), (7,), {}, ("given", 7)),
         (Counted(session_first), (7,), {}, ("given", 7)),
-        (gives_session(session_last), (7,), {}, (7, "given")),
-        (gives_session(session_last), (), {"number": 7}, (7, "given")),
-        (puts_session(session_last), (7,), {}, (7, "given")),
-        (offers_session(session_last), (7,), {}, (7, "given")),
-        (offers_session(session_last), (7,), {"session": "mine"}, (7, "mine")),
-        (takes_tenant(gives_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
-        (takes_tenant(gives_session(session_last)), (7,), {}, ("default", 7, "given")),
-        (needs_tenant(gives_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
-        (needs_tenant_first(gives_session(session_last)), ("ann", 7), {}, ("ann", 7, "given")),
+        (injects_session(session_last), (7,), {}, (7, "given")),
+        (injects_session(session_last), (), {"number": 7}, (7, "given")),
+        (sets_session(session_last), (7,), {}, (7, "given")),
+        (defaults_session(session_last), (7,), {}, (7, "given")),
+        (defaults_session(session_last), (7,), {"session": "mine"}, (7, "mine")),
+        (takes_tenant(injects_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
+        (takes_tenant(injects_session(session_last)), (7,), {}, ("default", 7, "given")),
+        (needs_tenant(injects_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
+        (needs_tenant_first(injects_session(session_last)), ("ann", 7), {}, ("ann", 7, "given")),
         (takes_one(session_last), (7,), {}, (7, "given")),
-        (looks_at_the_first(session_last), (7, "mine"), {}, (7, 7, "mine")),
+        (reads_first_argument(session_last), (7, "mine"), {}, (7, 7, "mine")),
         (takes_positions_only(session_last), (7, "mine"), {}, (7, "mine")),
         (functools.cache(session_last), (7, "mine"), {}, (7, "mine")),
         (functools.singledispatch(session_last), (7, "mine"), {}, (7, "mine")),
@@ -174,12 +174,12 @@ def test_decorated_function_receives_arguments_as_in_a_direct_call(
 @pytest.mark.parametrize(
     ("function", "kwargs", "message"),
     [
-        (passes_on(session_last), {"number": 7}, "'session' is missing"),
-        (passes_on(session_last), {"number": 7, "sesion": "x"}, "did you mean 'session'"),
-        (passes_on_by_a_helper(session_last), {"session": "x"}, "'number' is missing"),
-        (gives_first(session_first), {"session": "x"}, "unexpected argument 'session'"),
-        (gives_session(session_last), {"number": 7, "session": "x"}, "unexpected argument 'session'"),
-        (gives_session(session_last), {}, "'number' is missing"),
+        (forwards(session_last), {"number": 7}, "'session' is missing"),
+        (forwards(session_last), {"number": 7, "sesion": "x"}, "did you mean 'session'"),
+        (forwards_through_helper(session_last), {"session": "x"}, "'number' is missing"),
+        (injects_first(session_first), {"session": "x"}, "unexpected argument 'session'"),
+        (injects_session(session_last), {"number": 7, "session": "x"}, "unexpected argument 'session'"),
+        (injects_session(session_last), {}, "'number' is missing"),
         (needs_tenant(session_last), {"number": 7, "session": "x"}, "'tenant' is missing"),
         (takes_one(session_last), {"number": 7, "session": "x"}, "unexpected argument 'session'"),
     ],
@@ -194,20 +194,20 @@ def test_arguments_that_a_direct_call_rejects_are_rejected(
 
 
 def test_decorator_without_source_is_assumed_to_forward_arguments() -> None:
-    space: dict[str, Any] = {"functools": functools}
+    namespace: dict[str, Any] = {"functools": functools}
     exec(
         "def gives(function):\n"
         "    @functools.wraps(function)\n"
         "    def inner(*args, **kwargs):\n"
         "        return function('given', *args, **kwargs)\n"
         "    return inner\n",
-        space,
+        namespace,
     )
     with pytest.raises(ParamsInvalid, match="'session' is missing"):
-        Signature(space["gives"](session_first)).params_of("it", (), {"number": 7})
+        Signature(namespace["gives"](session_first)).params_of("it", (), {"number": 7})
 
 
-async def on_the_loop(self: object) -> None: ...
+async def coroutine_function(self: object) -> None: ...
 def plain() -> None: ...
 
 
@@ -220,18 +220,18 @@ class Callable_:
 
 
 def test_coroutine_functions_are_detected() -> None:
-    assert is_coroutine_function(on_the_loop)
-    assert is_coroutine_function(functools.partial(on_the_loop, 1))
+    assert is_coroutine_function(coroutine_function)
+    assert is_coroutine_function(functools.partial(coroutine_function, 1))
     assert is_coroutine_function(Callable_())
     assert not is_coroutine_function(plain)
-    assert not is_coroutine_function(passes_on(on_the_loop))
-    assert wraps_coroutine_function(passes_on(passes_on(on_the_loop)))
-    assert not wraps_coroutine_function(passes_on(plain))
+    assert not is_coroutine_function(forwards(coroutine_function))
+    assert wraps_coroutine_function(forwards(forwards(coroutine_function)))
+    assert not wraps_coroutine_function(forwards(plain))
 
 
 def test_unbound_methods_are_detected() -> None:
     assert is_method(Callable_.method)
-    assert is_method(passes_on(Callable_.method))
+    assert is_method(forwards(Callable_.method))
     assert not is_method(Callable_().method)
     assert not is_method(Callable_.function)
-    assert not is_method(on_the_loop)
+    assert not is_method(coroutine_function)

@@ -69,7 +69,7 @@ from zhero.views.outcomes import Outcomes
 
 from ..hub import FakeHub
 
-PATIENCE_S = 5.0
+TIMEOUT_S = 5.0
 
 
 @pytest.fixture
@@ -77,17 +77,17 @@ def hub() -> FakeHub:
     return FakeHub()
 
 
-def job_of(hub: FakeHub) -> Job[Any]:
+def make_job(hub: FakeHub) -> Job[Any]:
     return Job(hub, "tick", JobId(7))
 
 
-def ended(outcome: Outcome, parts: list[ChildResult] | None = None) -> JobResult:
+def result_reply(outcome: Outcome, parts: list[ChildResult] | None = None) -> JobResult:
     return JobResult(JobId(7), outcome, parts)
 
 
-def part(name: str, number: int, outcome: Outcome) -> ChildResult:
-    life = Incarnation(NodeId(bytes([number]) * 16), 1, 0)
-    return ChildResult(MemberInfo(life, name, "tcp://127.0.0.1:1", 1, "0"), outcome)
+def child_result(name: str, number: int, outcome: Outcome) -> ChildResult:
+    incarnation = Incarnation(NodeId(bytes([number]) * 16), 1, 0)
+    return ChildResult(MemberInfo(incarnation, name, "tcp://127.0.0.1:1", 1, "0"), outcome)
 
 
 # --- run_in and run_at ------------------------------------------------------------------------------------------------
@@ -252,8 +252,8 @@ def test_empty_batch_sends_no_call(hub: FakeHub) -> None:
 
 
 def test_result_returns_the_task_return_value(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(Status.SUCCEEDED, encode((1, {2}), "result")))
-    assert asyncio.run(job_of(hub).result()) == (1, {2})
+    hub.answers[AwaitResult] = result_reply(Outcome(Status.SUCCEEDED, encode((1, {2}), "result")))
+    assert asyncio.run(make_job(hub).result()) == (1, {2})
     assert hub.calls == [AwaitResult(JobId(7))]
 
 
@@ -269,9 +269,9 @@ def test_result_returns_the_task_return_value(hub: FakeHub) -> None:
     ],
 )
 def test_result_raises_the_error_for_each_failure_status(status: Status, kind: type[JobFailed], hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(status, failure=Failure("KeyError", "'x'", "Traceback: there")))
+    hub.answers[AwaitResult] = result_reply(Outcome(status, failure=Failure("KeyError", "'x'", "Traceback: there")))
     with pytest.raises(JobFailed, match="KeyError: 'x'") as caught:
-        asyncio.run(job_of(hub).result())
+        asyncio.run(make_job(hub).result())
     error = caught.value
     assert type(error) is kind
     assert (error.job_id, error.kind, error.remote_traceback) == (
@@ -283,20 +283,20 @@ def test_result_raises_the_error_for_each_failure_status(status: Status, kind: t
 
 
 def test_cancelled_job_error_has_no_traceback(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(Status.CANCELLED))
+    hub.answers[AwaitResult] = result_reply(Outcome(Status.CANCELLED))
     with pytest.raises(JobCancelled, match="tick was cancelled") as caught:
-        asyncio.run(job_of(hub).result())
+        asyncio.run(make_job(hub).result())
     assert (caught.value.kind, caught.value.remote_traceback) == ("cancelled", "")
 
 
 def test_lost_job_error_explains_at_most_once(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(Status.LOST))
+    hub.answers[AwaitResult] = result_reply(Outcome(Status.LOST))
     with pytest.raises(JobLost, match=r"tick is lost: .* must not start twice .*at_most_once"):
-        asyncio.run(job_of(hub).result())
+        asyncio.run(make_job(hub).result())
 
 
 def test_lost_child_job_error_names_its_member() -> None:
-    outcomes = Outcomes.of([part("a", 1, SUCCEEDED), part("b", 2, Outcome(Status.LOST))], "17", "tick")
+    outcomes = Outcomes.of([child_result("a", 1, SUCCEEDED), child_result("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
     assert str(error) == "tick is lost: b died or left before it finished (job 17)"
@@ -305,16 +305,16 @@ def test_lost_child_job_error_names_its_member() -> None:
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.SUCCEEDED], ids=str)
 def test_every_unsuccessful_status_raises_job_failed(status: Status, hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(status))
+    hub.answers[AwaitResult] = result_reply(Outcome(status))
     with pytest.raises(JobFailed):
-        asyncio.run(job_of(hub).result())
+        asyncio.run(make_job(hub).result())
 
 
 def test_result_timeout_does_not_cancel_the_job(hub: FakeHub) -> None:
     with pytest.raises(TimeoutError, match=r"did not finish within 0\.01 s; it has not been cancelled"):
-        asyncio.run(job_of(hub).result(timeout=0.01))
+        asyncio.run(make_job(hub).result(timeout=0.01))
     assert hub.calls == [AwaitResult(JobId(7))]
-    assert hub.waits == 0
+    assert hub.waiting_count == 0
 
 
 @pytest.mark.parametrize("is_job", [True, False])
@@ -322,14 +322,14 @@ def test_waiting_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> N
     async def main() -> list[int]:
         if is_job:
             RUNNING.set(Mock())
-        seen = [hub.waits]
-        waiting = asyncio.create_task(job_of(hub).result())
+        seen = [hub.waiting_count]
+        waiting = asyncio.create_task(make_job(hub).result())
         while not hub.calls:
             await asyncio.sleep(0)
-        seen.append(hub.waits)
+        seen.append(hub.waiting_count)
         waiting.cancel()
         await asyncio.wait([waiting])
-        return [*seen, hub.waits]
+        return [*seen, hub.waiting_count]
 
     assert asyncio.run(main()) == [0, is_job, 0]
 
@@ -337,7 +337,7 @@ def test_waiting_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> N
 def test_unexpected_reply_type_raises_bug(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = LeaveResult(0)
     with pytest.raises(Bug):
-        asyncio.run(job_of(hub).result())
+        asyncio.run(make_job(hub).result())
 
 
 # --- scope "all" ---
@@ -346,10 +346,10 @@ def test_unexpected_reply_type_raises_bug(hub: FakeHub) -> None:
 def test_broadcast_result_has_an_outcome_per_member(hub: FakeHub) -> None:
     boom = Outcome(Status.FAILED, failure=Failure("KeyError", "'x'"))
     done = Outcome(Status.SUCCEEDED, encode(5, "result"))
-    parts = [part("a", 1, done), part("b", 2, boom), part("c", 3, Outcome(Status.SKIPPED))]
-    hub.answers[AwaitResult] = ended(Outcome(Status.FAILED, b"", boom.failure), parts)
+    parts = [child_result("a", 1, done), child_result("b", 2, boom), child_result("c", 3, Outcome(Status.SKIPPED))]
+    hub.answers[AwaitResult] = result_reply(Outcome(Status.FAILED, b"", boom.failure), parts)
 
-    outcomes = asyncio.run(job_of(hub).result())
+    outcomes = asyncio.run(make_job(hub).result())
     assert isinstance(outcomes, Outcomes)
     assert {name: member.status for name, member in outcomes.items()} == {
         "a": "succeeded",
@@ -361,28 +361,30 @@ def test_broadcast_result_has_an_outcome_per_member(hub: FakeHub) -> None:
     assert outcomes.skipped == ["c"]
     assert [(name, str(error)) for name, error in outcomes.failed.items()] == [("b", "tick failed: KeyError: 'x'")]
     assert not outcomes.ok
-    assert dict(asyncio.run(job_of(hub).outcomes())).keys() == {"a", "b", "c"}
+    assert dict(asyncio.run(make_job(hub).outcomes())).keys() == {"a", "b", "c"}
 
 
 def test_outcomes_distinguish_members_with_the_same_name(hub: FakeHub) -> None:
     outcomes = Outcomes.of(
-        [part("web", 0xA1, SUCCEEDED), part("web", 0xB2, SUCCEEDED), part("db", 3, SUCCEEDED)], "", ""
+        [child_result("web", 0xA1, SUCCEEDED), child_result("web", 0xB2, SUCCEEDED), child_result("db", 3, SUCCEEDED)],
+        "",
+        "",
     )
     assert list(outcomes) == ["web-a1a1a1a1", "web-b2b2b2b2", "db"]
 
 
 def test_broadcast_is_ok_with_one_success_and_no_failure() -> None:
-    skipped = part("b", 2, Outcome(Status.SKIPPED))
-    assert Outcomes.of([part("a", 1, SUCCEEDED), skipped], "", "").ok
+    skipped = child_result("b", 2, Outcome(Status.SKIPPED))
+    assert Outcomes.of([child_result("a", 1, SUCCEEDED), skipped], "", "").ok
     assert not Outcomes.of([skipped], "", "").ok
     assert not Outcomes.of([], "", "").ok
-    assert Outcomes.of([part("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
+    assert Outcomes.of([child_result("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
 
 
 def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(SUCCEEDED)
+    hub.answers[AwaitResult] = result_reply(SUCCEEDED)
     with pytest.raises(TaskInvalid, match='scope "any"'):
-        asyncio.run(job_of(hub).outcomes())
+        asyncio.run(make_job(hub).outcomes())
 
 
 # --- cancel and view ---
@@ -391,15 +393,15 @@ def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
 @pytest.mark.parametrize("done", [True, False])
 def test_cancel_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(done)
-    assert asyncio.run(job_of(hub).cancel()) is done
+    assert asyncio.run(make_job(hub).cancel()) is done
     assert hub.calls == [CancelJob(JobId(7))]
 
 
 def test_view_shows_the_current_job_state(hub: FakeHub) -> None:
-    home = Incarnation(NodeId(b"n" * 16), 1, 0)
-    info = JobInfo(JobId(7), "tick", "any", JobState.READY, 3, b"\x80", 0, 0, 5, 0, 0, home, None, JobId(0), 0, None)
+    primary = Incarnation(NodeId(b"n" * 16), 1, 0)
+    info = JobInfo(JobId(7), "tick", "any", JobState.READY, 3, b"\x80", 0, 0, 5, 0, 0, primary, None, JobId(0), 0, None)
     hub.answers[FindJob] = JobList([info], 1)
-    view = asyncio.run(job_of(hub).view())
+    view = asyncio.run(make_job(hub).view())
     assert (view.id, view.name, view.state, view.priority) == (format_job_id(JobId(7)), "tick", "ready", 3)
 
 
@@ -409,7 +411,7 @@ def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[An
     hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused}
 
     async def main() -> None:
-        await ask(job_of(hub))
+        await ask(make_job(hub))
 
     with pytest.raises(JobNotFound, match=format_job_id(JobId(7))):
         asyncio.run(main())
@@ -419,10 +421,10 @@ def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[An
 
 
 def test_result_sync_returns_result_of_enqueue_soon(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = ended(Outcome(Status.SUCCEEDED, encode("done", "result")))
+    hub.answers[AwaitResult] = result_reply(Outcome(Status.SUCCEEDED, encode("done", "result")))
     job = enqueue_soon(hub, "tick", {})
     job.wait_accepted()
-    assert job.result_sync(PATIENCE_S) == "done"
+    assert job.result_sync(TIMEOUT_S) == "done"
     assert [type(call) for call in hub.calls] == [Enqueue, AwaitResult]
 
 
@@ -437,7 +439,7 @@ def test_blocking_waits_respect_their_timeout(hub: FakeHub) -> None:
     with pytest.raises(TimeoutError, match="it has not been cancelled"):
         job.result_sync(0.01)
     assert hub.pending.pop().cancelled()
-    assert hub.waits == 0
+    assert hub.waiting_count == 0
 
 
 def test_late_refusal_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptureFixture) -> None:
@@ -461,7 +463,7 @@ def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
 
 
 def test_enqueue_soon_job_can_be_awaited(hub: FakeHub) -> None:
-    hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED), CancelJob: ActionResult(True)}
+    hub.answers |= {Enqueue: None, AwaitResult: result_reply(SUCCEEDED), CancelJob: ActionResult(True)}
 
     async def main() -> None:
         job = enqueue_soon(hub, "tick", {})
@@ -486,16 +488,16 @@ def test_blocking_wait_on_an_event_loop_is_rejected(hub: FakeHub) -> None:
 
 
 def test_waiting_thread_wakes_when_the_reply_arrives(hub: FakeHub) -> None:
-    hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED)}
+    hub.answers |= {Enqueue: None, AwaitResult: result_reply(SUCCEEDED)}
     job = enqueue_soon(hub, "tick", {})
     found: concurrent.futures.Future[Any] = concurrent.futures.Future()
-    thread = threading.Thread(target=lambda: found.set_result(job.result_sync(PATIENCE_S)))
+    thread = threading.Thread(target=lambda: found.set_result(job.result_sync(TIMEOUT_S)))
     thread.start()
     try:
         hub.pending[0].set_result(Accepted([JobId(1)]))
-        assert found.result(PATIENCE_S) is None
+        assert found.result(TIMEOUT_S) is None
     finally:
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
 
 
 # --- drafts -----------------------------------------------------------------------------------------------------------
@@ -517,10 +519,10 @@ async def with_node(api: FakeHub, params: dict[str, Any]) -> Any:
     return params
 
 
-TASKS = {made.name: made for made in (send_email, where, with_node)}
+TASKS = {item.name: item for item in (send_email, where, with_node)}
 
 
-def draft_of(hub: FakeHub, **fields: Any) -> Draft:
+def make_draft(hub: FakeHub, **fields: Any) -> Draft:
     return Draft(hub, TASKS.get, fields)
 
 
@@ -533,14 +535,14 @@ def draft_of(hub: FakeHub, **fields: Any) -> Draft:
     ],
 )
 def test_draft_accepts_camel_case_and_snake_case_fields(fields: dict[str, Any], hub: FakeHub) -> None:
-    job = asyncio.run(draft_of(hub, **fields).enqueue())
+    job = asyncio.run(make_draft(hub, **fields).enqueue())
     (call,) = hub.enqueued
     assert (call.task, call.delay_ms, call.announce) == ("sendEmail", 5000, False)
-    assert [(format_job_id(made), decode(data)) for made, data in call.jobs] == [(job.id, {"to": "ann"})]
+    assert [(format_job_id(item), decode(data)) for item, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
 def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
-    asyncio.run(draft_of(hub, name="where").enqueue())
+    asyncio.run(make_draft(hub, name="where").enqueue())
     assert hub.enqueued[0].jobs == [(JobId(1), b"\x80")]
 
 
@@ -567,7 +569,7 @@ def test_invalid_draft_is_rejected_on_creation(
     fields: dict[str, Any], kind: type[ZheroError], message: str, hub: FakeHub
 ) -> None:
     with pytest.raises(kind, match=message):
-        draft_of(hub, **fields)
+        make_draft(hub, **fields)
     assert hub.calls == []
 
 
@@ -580,7 +582,7 @@ def test_draft_requires_a_dict(hub: FakeHub) -> None:
 
 def test_draft_copies_its_arguments_on_creation(hub: FakeHub) -> None:
     params: dict[str, Any] = {"to": "ann", "extra": [1]}
-    draft = draft_of(hub, name="sendEmail", params=params)
+    draft = make_draft(hub, name="sendEmail", params=params)
     params["extra"].append(2)
     asyncio.run(draft.enqueue())
     assert decode(hub.enqueued[0].jobs[0][1]) == {"to": "ann", "extra": [1]}
@@ -588,7 +590,7 @@ def test_draft_copies_its_arguments_on_creation(hub: FakeHub) -> None:
 
 def test_draft_enqueued_twice_creates_two_jobs(hub: FakeHub) -> None:
     async def main() -> tuple[Job[Any], Job[Any]]:
-        draft = draft_of(hub, name="where")
+        draft = make_draft(hub, name="where")
         return await draft.enqueue(), await draft.enqueue()
 
     first, second = asyncio.run(main())
@@ -597,7 +599,7 @@ def test_draft_enqueued_twice_creates_two_jobs(hub: FakeHub) -> None:
 
 def test_draft_keeps_its_delay_after_an_inline_run(hub: FakeHub) -> None:
     async def main() -> str:
-        draft = draft_of(hub, name="sendEmail", runAt=1_005_000, params={"to": "ann"})
+        draft = make_draft(hub, name="sendEmail", runAt=1_005_000, params={"to": "ann"})
         result: str = await draft.run()
         await draft.enqueue()
         return result
@@ -608,20 +610,20 @@ def test_draft_keeps_its_delay_after_an_inline_run(hub: FakeHub) -> None:
 
 def test_broadcast_draft_runs_inline_with_its_node(hub: FakeHub) -> None:
     params = {"values": (1, 2)}
-    assert asyncio.run(draft_of(hub, name="with_node", params=params).run()) == params
-    assert hub.said == [("here", "info")]
+    assert asyncio.run(make_draft(hub, name="with_node", params=params).run()) == params
+    assert hub.logged == [("here", "info")]
     assert hub.calls == []
 
 
 def test_draft_runs_a_plain_function_in_a_thread(hub: FakeHub) -> None:
-    assert asyncio.run(draft_of(hub, name="where").run()) != threading.get_ident()
+    assert asyncio.run(make_draft(hub, name="where").run()) != threading.get_ident()
 
 
 def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(True)
 
     async def main() -> bool:
-        draft = draft_of(hub, name="where")
+        draft = make_draft(hub, name="where")
         with pytest.raises(JobNotFound, match="not been enqueued"):
             await draft.cancel()
         await draft.enqueue()
@@ -632,10 +634,10 @@ def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
     assert hub.calls[-1] == CancelJob(JobId(2))
 
 
-@pytest.mark.parametrize("field", [it.name for it in fields(NO_OPTIONS)])
+@pytest.mark.parametrize("field", [job_field.name for job_field in fields(NO_OPTIONS)])
 def test_derived_job_options_handle_every_field(field: str) -> None:
-    said: dict[str, Any] = {field: "something"}
-    before = replace(NO_OPTIONS, **said)
+    overrides: dict[str, Any] = {field: "something"}
+    before = replace(NO_OPTIONS, **overrides)
     assert before.updated(priority=1) == replace(before, priority=1)
     assert before.updated(announce=True) == replace(before, announce=True)
     assert before.task_defaults == (before if field in ("function", "around", "definition") else NO_OPTIONS)

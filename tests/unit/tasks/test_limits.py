@@ -76,8 +76,8 @@ def test_class_and_method_tasks_support_limits() -> None:
         @zhero.task(rate="5/s")
         def send(self, to: Annotated[str, Limit(in_order=True)]) -> None: ...
 
-    assert [it.name for it in Sync().spec.limits] == ["sync()", "sync(customer)"]
-    assert [it.name for it in Mailer().send.spec.limits] == ["send()", "send(to)"]
+    assert [limit.name for limit in Sync().spec.limits] == ["sync()", "sync(customer)"]
+    assert [limit.name for limit in Mailer().send.spec.limits] == ["send()", "send(to)"]
 
 
 @pytest.mark.parametrize(
@@ -109,9 +109,9 @@ def test_broadcast_task_cannot_have_a_limit() -> None:
 def test_unresolvable_annotation_with_a_limit_is_rejected() -> None:
     def sync(customer: Annotated[Unknown, Limit(running=1)]) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    made = zhero.task(sync)  # no error yet: the name could be defined later in the module
+    sync_task = zhero.task(sync)  # no error yet: the name could be defined later in the module
     with pytest.raises(TaskInvalid, match=r"^task sync: the annotation of customer cannot be evaluated"):
-        zhero.Node([made])
+        zhero.Node([sync_task])
 
 
 def test_limits_with_the_same_name_must_be_equal() -> None:

@@ -67,7 +67,7 @@ def one_task(name: str, body: str = "pass") -> str:
 
 
 def names(tasks: list[Task]) -> list[str]:
-    return [one.name for one in tasks]
+    return [loaded.name for loaded in tasks]
 
 
 # --- folders ---
@@ -291,19 +291,25 @@ class Listed(Task):
         return 2
 
 
-ORIGIN: dict[str, Any] = {"name": "dict", "description": "d", "scope": "any", "frequency": 0, "run": lambda params: 3}
+DICT_FORM: dict[str, Any] = {
+    "name": "dict",
+    "description": "d",
+    "scope": "any",
+    "frequency": 0,
+    "run": lambda params: 3,
+}
 
 
 def test_list_may_repeat_tasks_in_any_form(tmp_path: Path) -> None:
     write(tmp_path / "one.py", one_task("one"))
-    given = [listed, Listed, ORIGIN, tmp_path, listed, listed.options(priority=3), Listed, ORIGIN, str(tmp_path)]
+    given = [listed, Listed, DICT_FORM, tmp_path, listed, listed.options(priority=3), Listed, DICT_FORM, str(tmp_path)]
     tasks = load(given)
     assert names(tasks) == ["listed", "class", "dict", "one"]
     assert [one.handler(None).call({}) for one in tasks] == [1, 2, 3, None]
 
 
 def test_single_task_needs_no_list() -> None:
-    assert [names(load(one)) for one in (listed, Listed, ORIGIN)] == [["listed"], ["class"], ["dict"]]
+    assert [names(load(one)) for one in (listed, Listed, DICT_FORM)] == [["listed"], ["class"], ["dict"]]
 
 
 def test_invalid_list_element_is_rejected() -> None:
@@ -334,7 +340,7 @@ def test_package_includes_tasks_of_all_its_modules(app: Path) -> None:
 
 def test_invalid_definition_error_names_its_module() -> None:
     module = ModuleType("mine")
-    module.__dict__["tick"] = {**ORIGIN, "frequency": 5}
+    module.__dict__["tick"] = {**DICT_FORM, "frequency": 5}
     with pytest.raises(TaskInvalid, match=r"^module mine: task dict: frequency=5"):
         load(module)
 
@@ -343,7 +349,7 @@ def test_invalid_definition_error_names_its_module() -> None:
 
 
 def result_of(tasks: list[Task], name: str) -> Any:
-    return next(one for one in tasks if one.name == name).handler(None).call({})
+    return next(loaded for loaded in tasks if loaded.name == name).handler(None).call({})
 
 
 @pytest.fixture(params=["importable", "not-importable"])

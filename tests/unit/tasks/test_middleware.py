@@ -122,7 +122,7 @@ def greets() -> list[str | None]:
 
 
 HEADERS = {"node": "sent with traced", "own": "sent with traced"}
-WAYS = {
+ENQUEUE_METHODS = {
     "enqueue": lambda node: traced.enqueue(),
     "options": lambda node: traced.options(priority=1).enqueue(),
     "by name": lambda node: node.enqueue("traced"),
@@ -132,18 +132,18 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ENQUEUE_METHODS)
 def test_headers_set_at_enqueue_reach_the_run(way: str) -> None:
     async def main() -> None:
         async with TestNode([traced], middleware=[outer, Traced("node")]) as node:
-            assert await (await WAYS[way](node)).result(timeout=10) == HEADERS
+            assert await (await ENQUEUE_METHODS[way](node)).result(timeout=10) == HEADERS
 
     SEEN.clear()
     asyncio.run(main())
     assert SEEN[:2] == ["enqueue node traced 1 False", "enqueue own traced 1 False"]
-    accepted = [it for it in SEEN if it.startswith("accepted")]
+    accepted = [entry for entry in SEEN if entry.startswith("accepted")]
     assert accepted == ["accepted own", "accepted node"]
-    runs = [it for it in SEEN if it.startswith(("outer traced", "run"))]
+    runs = [entry for entry in SEEN if entry.startswith(("outer traced", "run"))]
     assert runs == ["outer traced", "run node sent with traced", "run own sent with traced"]
 
 
@@ -181,15 +181,15 @@ def test_carry_restores_context_variables_on_retries() -> None:
 
 
 @zhero.task(executor="process", middleware=[zhero.Carry(LANGUAGE)])
-def greets_elsewhere() -> tuple[str, dict[str, str]]:
+def greets_in_child() -> tuple[str, dict[str, str]]:
     return LANGUAGE.get(), zhero.current().headers
 
 
 def test_carry_reaches_a_child_process() -> None:
     async def main() -> None:
-        async with TestNode([greets_elsewhere]):
+        async with TestNode([greets_in_child]):
             LANGUAGE.set("dansk")
-            assert await (await greets_elsewhere.enqueue()).result(timeout=30) == ("dansk", {"language": "dansk"})
+            assert await (await greets_in_child.enqueue()).result(timeout=30) == ("dansk", {"language": "dansk"})
 
     asyncio.run(main())
 

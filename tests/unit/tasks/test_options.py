@@ -84,9 +84,9 @@ def test_frequency_that_may_be_in_seconds_logs_a_warning(caplog: pytest.LogCaptu
             options.build_definition({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms
             is not None
         )
-    (told,) = caplog.messages
-    assert "task poll: frequency=300" in told
-    assert "frequency=300000" in told
+    (warning,) = caplog.messages
+    assert "task poll: frequency=300" in warning
+    assert "frequency=300000" in warning
 
 
 @pytest.mark.parametrize("given", [-1, -1000, math.nan, math.inf, True, False, "1000", None, datetime.now(UTC)])
@@ -293,12 +293,12 @@ def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hi
 
 
 def test_invalid_values_are_tested_for_every_option() -> None:
-    (tried,) = (
+    (parametrized,) = (
         mark
         for mark in test_invalid_value_error_names_task_and_option.pytestmark  # type: ignore[attr-defined]
         if mark.name == "parametrize"
     )
-    assert sorted(field for field, _ in tried.args[1]) == sorted(options.NAMES)
+    assert sorted(field for field, _ in parametrized.args[1]) == sorted(options.NAMES)
 
 
 def test_long_initial_backoff_raises_the_maximum_backoff() -> None:

@@ -19,16 +19,16 @@ class FakeNode(FakeHub):
         self.tasks: dict[str, Task] = {}
 
     def set_tasks(self, tasks: Iterable[Any]) -> None:
-        self.tasks = {it.name: it for it in tasks}
-        for it in self.tasks.values():
-            it.handler(self)
+        self.tasks = {loaded.name: loaded for loaded in tasks}
+        for loaded in self.tasks.values():
+            loaded.handler(self)
 
 
 @pytest.fixture
 def node() -> Iterator[FakeNode]:
-    made = FakeNode()
-    running_nodes.extend([FakeHub(), made])
-    yield made
+    created = FakeNode()
+    running_nodes.extend([FakeHub(), created])
+    yield created
     running_nodes.clear()
 
 
@@ -39,10 +39,10 @@ def price(net):
 """
 
 
-def run_cell(space: dict[str, Any], result: int, options: str = "") -> Task:
-    exec(CELL.format(result=result, options=options), space)
-    made: Task = space["price"]
-    return made
+def run_cell(namespace: dict[str, Any], result: int, options: str = "") -> Task:
+    exec(CELL.format(result=result, options=options), namespace)
+    created: Task = namespace["price"]
+    return created
 
 
 def notebook() -> dict[str, Any]:
@@ -50,9 +50,9 @@ def notebook() -> dict[str, Any]:
 
 
 def test_rerun_notebook_cell_replaces_the_task(node: FakeNode) -> None:
-    space = notebook()
-    node.set_tasks([run_cell(space, 119), task(name="other")(notebook)])
-    run_cell(space, 107, ", retries=2")
+    namespace = notebook()
+    node.set_tasks([run_cell(namespace, 119), task(name="other")(notebook)])
+    run_cell(namespace, 107, ", retries=2")
     assert node.tasks["price"].call({"net": 1}, None) == 107
     assert node.tasks["price"].definition.retries == 2
     assert list(node.tasks) == ["price", "other"]
@@ -64,10 +64,10 @@ def test_new_task_is_not_added_to_the_node(node: FakeNode) -> None:
 
 
 def test_same_name_defined_elsewhere_replaces_nothing(node: FakeNode) -> None:
-    space = notebook()
-    first = run_cell(space, 119)
+    namespace = notebook()
+    first = run_cell(namespace, 119)
     node.set_tasks([first])
     run_cell(notebook(), 107)  # like a reloaded file, which may still fail further down
-    task(name="price")(space["price"].__wrapped__)
-    exec("def make():\n  @task\n  def price(net):\n    return 1\n  return price\nmake()", space)
+    task(name="price")(namespace["price"].__wrapped__)
+    exec("def make():\n  @task\n  def price(net):\n    return 1\n  return price\nmake()", namespace)
     assert node.tasks["price"] is first

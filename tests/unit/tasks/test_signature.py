@@ -12,63 +12,63 @@ import pytest
 from zhero.errors import ParamsInvalid
 from zhero.tasks.signature import Signature
 
-Taken = tuple[Any, ...]
+Received = tuple[Any, ...]
 
 
-def one_by_one(to: str, subject: str = "hi") -> Taken:
+def one_by_one(to: str, subject: str = "hi") -> Received:
     return (to, subject)
 
 
-def any_keys(**values: Any) -> Taken:
+def any_keys(**values: Any) -> Received:
     return (values,)
 
 
-def as_dict(params: dict[str, Any]) -> Taken:
+def as_dict(params: dict[str, Any]) -> Received:
     return (params,)
 
 
-def node_first(api: Any, to: str, *, subject: str = "hi") -> Taken:
+def node_first(api: Any, to: str, *, subject: str = "hi") -> Received:
     return (api, to, subject)
 
 
-def node_and_any_keys(api: Any, **values: Any) -> Taken:
+def node_and_any_keys(api: Any, **values: Any) -> Received:
     return (api, values)
 
 
-def origin(api: Any, params: dict[str, Any]) -> Taken:
+def api_and_dict(api: Any, params: dict[str, Any]) -> Received:
     return (api, params)
 
 
-def only_node(api: Any) -> Taken:
+def only_node(api: Any) -> Received:
     return (api,)
 
 
-def nothing() -> Taken:
+def nothing() -> Received:
     return ()
 
 
-def and_others(to: str, subject: str = "hi", *others: int) -> Taken:
+def with_varargs(to: str, subject: str = "hi", *others: int) -> Received:
     return (to, subject, *others)
 
 
-def only_others(*others: int) -> Taken:
+def only_varargs(*others: int) -> Received:
     return others
 
 
-def as_list(params: list[int]) -> Taken:
+def as_list(params: list[int]) -> Received:
     return (params,)
 
 
-def as_options(params: Mapping[str, Any] | None, verbose: bool = False) -> Taken:
+def as_options(params: Mapping[str, Any] | None, verbose: bool = False) -> Received:
     return (params, verbose)
 
 
-def as_anything(params: Any) -> Taken:
+def as_anything(params: Any) -> Received:
     return (params,)
 
 
 class Holder:
-    def run(self, to: str) -> Taken:
+    def run(self, to: str) -> Received:
         return (to,)
 
 
@@ -85,19 +85,19 @@ class Holder:
         (as_dict, {"params": 1}, ({"params": 1},)),
         (node_first, {"to": "ann"}, ("NODE", "ann", "hi")),
         (node_and_any_keys, {"a": 1}, ("NODE", {"a": 1})),
-        (origin, {"a": 1}, ("NODE", {"a": 1})),
-        (origin, {"api": 1}, ("NODE", {"api": 1})),
+        (api_and_dict, {"a": 1}, ("NODE", {"a": 1})),
+        (api_and_dict, {"api": 1}, ("NODE", {"api": 1})),
         (only_node, {}, ("NODE",)),
         (nothing, {}, ()),
-        (and_others, {"to": "ann", "others": [1, 2]}, ("ann", "hi", 1, 2)),
-        (and_others, {"subject": "x", "to": "ann"}, ("ann", "x")),
-        (only_others, {}, ()),
+        (with_varargs, {"to": "ann", "others": [1, 2]}, ("ann", "hi", 1, 2)),
+        (with_varargs, {"subject": "x", "to": "ann"}, ("ann", "x")),
+        (only_varargs, {}, ()),
         (as_list, {"params": [1]}, ([1],)),
         (Holder().run, {"to": "ann"}, ("ann",)),
     ],
 )
 def test_function_receives_arguments_in_its_calling_convention(
-    function: Callable[..., Taken], params: dict[str, Any], taken: Taken
+    function: Callable[..., Received], params: dict[str, Any], taken: Received
 ) -> None:
     signature = Signature(function)
     signature.check("it", params)
@@ -120,7 +120,7 @@ def test_function_receives_arguments_in_its_calling_convention(
     ],
 )
 def test_mismatched_arguments_error_names_task_and_key(
-    function: Callable[..., Taken], params: dict[Any, Any], key: str
+    function: Callable[..., Received], params: dict[Any, Any], key: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{key}"):
         Signature(function).check("it", params)
@@ -139,20 +139,20 @@ def test_misspelled_argument_error_suggests_the_closest_name() -> None:
         (one_by_one, ("ann",), {"subject": "x"}, {"to": "ann", "subject": "x"}),
         (node_first, ("ann",), {}, {"to": "ann"}),
         (as_dict, ({"a": 1},), {}, {"a": 1}),
-        (origin, ({"a": 1},), {}, {"a": 1}),
-        (origin, (), {"a": 1}, {"a": 1}),
-        (origin, (), {"params": {"a": 1}}, {"a": 1}),
+        (api_and_dict, ({"a": 1},), {}, {"a": 1}),
+        (api_and_dict, (), {"a": 1}, {"a": 1}),
+        (api_and_dict, (), {"params": {"a": 1}}, {"a": 1}),
         (as_dict, (), {"params": {"params": 1}}, {"params": 1}),
         (as_dict, (), {"params": 1, "a": 1}, {"params": 1, "a": 1}),
         (as_options, (), {"params": {"a": 1}}, {"a": 1}),
         (as_list, ([1],), {}, {"params": [1]}),
         (as_list, (), {"params": [1]}, {"params": [1]}),
-        (and_others, ("ann", "x", 1, 2), {}, {"to": "ann", "subject": "x", "others": [1, 2]}),
-        (only_others, (1,), {}, {"others": [1]}),
+        (with_varargs, ("ann", "x", 1, 2), {}, {"to": "ann", "subject": "x", "others": [1, 2]}),
+        (only_varargs, (1,), {}, {"others": [1]}),
     ],
 )
 def test_call_arguments_are_bound_to_parameter_names(
-    function: Callable[..., Taken], args: Taken, kwargs: dict[str, Any], params: dict[str, Any]
+    function: Callable[..., Received], args: Received, kwargs: dict[str, Any], params: dict[str, Any]
 ) -> None:
     assert Signature(function).params_of("it", args, kwargs) == params
 
@@ -173,11 +173,11 @@ def test_dict_passed_by_the_caller_is_copied() -> None:
         (as_dict, (5,), {}, "or one dict"),
         (as_dict, (), {"params": 5}, "must be a dict"),
         (as_options, (), {"params": {}, "verbose": True}, "'verbose' cannot be passed separately"),
-        (only_others, (), {"others": "ann"}, r"params\['others'\]: expected a list"),
+        (only_varargs, (), {"others": "ann"}, r"params\['others'\]: expected a list"),
     ],
 )
 def test_call_that_does_not_match_is_rejected(
-    function: Callable[..., Taken], args: Taken, kwargs: dict[str, Any], message: str
+    function: Callable[..., Received], args: Received, kwargs: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
         Signature(function).params_of("it", args, kwargs)

@@ -25,10 +25,10 @@ from ..hub import FakeHub
 @pytest.fixture
 def hub() -> Iterator[FakeHub]:
     """A fake node, registered as the only running node."""
-    made = FakeHub()
-    running_nodes.append(made)
-    yield made
-    running_nodes.remove(made)
+    fake = FakeHub()
+    running_nodes.append(fake)
+    yield fake
+    running_nodes.remove(fake)
 
 
 @task(description="send one email", timeout=30, retries=5, priority=3)
@@ -63,7 +63,7 @@ def say_hi(api: Any, params: dict[str, Any]) -> str:
     return f"hi {params}"
 
 
-ORIGIN: dict[str, Any] = {
+DICT_FORM: dict[str, Any] = {
     "name": "sayHi",
     "description": "I say hi",
     "scope": "any",
@@ -125,7 +125,7 @@ def test_class_and_decorator_have_the_same_defaults() -> None:
 
 @pytest.mark.parametrize("shape", [dict, lambda fields: SimpleNamespace(**fields)])
 def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
-    made = task_from(shape({**ORIGIN, "toAnnounce": False}))
+    made = task_from(shape({**DICT_FORM, "toAnnounce": False}))
     assert made.spec == TaskSpec("sayHi", "any", 1000, announce=False)
     assert made.description == "I say hi"
 
@@ -156,10 +156,10 @@ def test_task_from_accepts_tasks_and_task_classes() -> None:
 # --- bad definitions ---
 
 
-@pytest.mark.parametrize("missing", sorted(ORIGIN))
+@pytest.mark.parametrize("missing", sorted(DICT_FORM))
 def test_dict_definition_requires_every_field(missing: str) -> None:
     with pytest.raises(TaskInvalid, match=f"{missing} is missing"):
-        task_from({field: value for field, value in ORIGIN.items() if field != missing})
+        task_from({field: value for field, value in DICT_FORM.items() if field != missing})
 
 
 @pytest.mark.parametrize(
@@ -168,16 +168,16 @@ def test_dict_definition_requires_every_field(missing: str) -> None:
 )
 def test_dict_definition_rejects_invalid_values(field: str, wrong: object) -> None:
     with pytest.raises(TaskInvalid, match=f"^task .*: {field}="):
-        task_from({**ORIGIN, field: wrong})
+        task_from({**DICT_FORM, field: wrong})
 
 
 def test_unknown_option_error_suggests_the_closest_name() -> None:
     with pytest.raises(TaskInvalid, match=r"task add: unknown option 'retry'; did you mean retries\?"):
         task(retry=3)(add.__wrapped__)  # type: ignore[call-overload,attr-defined]
     with pytest.raises(TaskInvalid, match=r"task sayHi: unknown option 'frequncy'; did you mean frequency\?"):
-        task_from({**ORIGIN, "frequncy": 5})
+        task_from({**DICT_FORM, "frequncy": 5})
     with pytest.raises(TaskInvalid, match=r"unknown option frequncy; did you mean frequency\?"):
-        task_from(SimpleNamespace(**ORIGIN, frequncy=5))
+        task_from(SimpleNamespace(**DICT_FORM, frequncy=5))
 
 
 def test_frequency_in_seconds_error_names_task_and_option() -> None:
@@ -220,11 +220,11 @@ def test_task_from_rejects_other_objects(wrong: object) -> None:
         task_from(wrong)
 
 
-class NoTask:
+class NotATask:
     def run(self) -> None: ...
 
 
-@pytest.mark.parametrize("wrong", [5, NoTask, add, "name"])
+@pytest.mark.parametrize("wrong", [5, NotATask, add, "name"])
 def test_decorator_accepts_only_functions(wrong: Any) -> None:
     with pytest.raises(TaskInvalid):
         task(wrong)
@@ -248,26 +248,26 @@ def test_callback_parameter_is_rejected() -> None:
     def run(api: object, params: dict[str, Any], next: Any) -> None: ...
 
     with pytest.raises(TaskInvalid, match=r"task sayHi: run: .*instead of using a callback"):
-        task_from({**ORIGIN, "run": run})
+        task_from({**DICT_FORM, "run": run})
 
 
 # --- executors --------------------------------------------------------------------------------------------------------
 
 
-async def for_the_loop() -> None: ...
-def for_a_thread() -> None: ...
+async def async_function() -> None: ...
+def plain_function() -> None: ...
 def with_api(api: object) -> None: ...
 
 
 @pytest.mark.parametrize(
     ("function", "executor", "mode"),
     [
-        (for_the_loop, "auto", "async"),
-        (for_the_loop, "async", "async"),
-        (for_the_loop, "process", "process"),
-        (for_a_thread, "auto", "thread"),
-        (for_a_thread, "thread", "thread"),
-        (for_a_thread, "process", "process"),
+        (async_function, "auto", "async"),
+        (async_function, "async", "async"),
+        (async_function, "process", "process"),
+        (plain_function, "auto", "thread"),
+        (plain_function, "thread", "thread"),
+        (plain_function, "process", "process"),
         (with_api, "auto", "thread"),
     ],
 )
@@ -278,8 +278,8 @@ def test_executor_depends_on_option_and_function_kind(function: Callable[..., An
 @pytest.mark.parametrize(
     ("function", "executor", "message"),
     [
-        (for_a_thread, "async", "would block the event loop"),
-        (for_the_loop, "thread", "cannot run in a thread"),
+        (plain_function, "async", "would block the event loop"),
+        (async_function, "thread", "cannot run in a thread"),
         (with_api, "process", "cannot take api"),
         (lambda: None, "process", "top level of a module"),
     ],
@@ -339,7 +339,7 @@ def takes_n(n: int) -> int:
         (in_a_child, {"n": 3}, 3),
         (Sized(), {}, 1),
         (larger, {}, 7),
-        (task_from({**ORIGIN, "run": takes_n, "executor": "process"}), {"n": 3}, 3),
+        (task_from({**DICT_FORM, "run": takes_n, "executor": "process"}), {"n": 3}, 3),
     ],
     ids=str,
 )
@@ -350,7 +350,7 @@ def test_child_process_finds_the_task_by_import_path(made: Task, params: dict[st
 
 
 def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
-    made = task_from({**ORIGIN, "run": takes_params, "executor": "process"})
+    made = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate it with"):
         made.handler(None)
 
@@ -367,8 +367,8 @@ def test_handler_carries_mode_timeout_and_retries() -> None:
 
 
 def test_handler_passes_the_node_as_api(hub: FakeHub) -> None:
-    assert task_from(ORIGIN).handler(hub).call({"a": 1}) == "hi {'a': 1}"
-    assert hub.said == [("hi", "green")]
+    assert task_from(DICT_FORM).handler(hub).call({"a": 1}) == "hi {'a': 1}"
+    assert hub.logged == [("hi", "green")]
 
 
 # --- inline ---
@@ -436,13 +436,13 @@ def test_inline_run_propagates_exceptions() -> None:
 
 
 def test_inline_run_passes_the_node_as_api(hub: FakeHub) -> None:
-    made = task_from(ORIGIN)
+    made = task_from(DICT_FORM)
     assert made.run(a=1) == "hi {'a': 1}"
     assert made.run({"a": 1}) == "hi {'a': 1}"
     other = FakeHub()
     assert made.on(other).run(a=1) == "hi {'a': 1}"
     assert made.run(other, {"a": 1}) == "hi {'a': 1}"
-    assert (len(hub.said), len(other.said)) == (2, 2)
+    assert (len(hub.logged), len(other.logged)) == (2, 2)
 
 
 def test_class_run_accepts_an_explicit_or_implicit_node(hub: FakeHub) -> None:
@@ -545,8 +545,8 @@ def test_copy_with_options_behaves_like_the_task() -> None:
             return self.start + n
 
     made = Sum(40)
-    twin = made.options(priority=1)
-    assert isinstance(twin, Sum)
-    assert (twin.start, twin.run(2), twin.name, twin.definition) == (40, 42, "sum", made.definition)
+    clone = made.options(priority=1)
+    assert isinstance(clone, Sum)
+    assert (clone.start, clone.run(2), clone.name, clone.definition) == (40, 42, "sum", made.definition)
     assert send_email.options(priority=1).definition is send_email.definition
     assert add.options(priority=1)(1, 2) == 3

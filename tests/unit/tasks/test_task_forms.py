@@ -18,7 +18,7 @@ from zhero.errors import TaskInvalid
 from zhero.runtime.execution.child import find_function
 from zhero.tasks.decorator import task
 
-from ..test_executor import Stage
+from ..test_executor import Harness
 
 Function = Callable[..., Any]
 
@@ -66,27 +66,30 @@ async def async_generator(n: int, more: int = 1) -> AsyncIterator[int]:
     yield n + more
 
 
-BLOCKS, ON_LOOP = "would block the event loop", "cannot run in a thread"
-TOP, YIELDS = "at the top level of a module", "a generator cannot be a task"
+BLOCKS, NOT_IN_THREAD = "would block the event loop", "cannot run in a thread"
+NOT_IMPORTABLE, YIELDS = "at the top level of a module", "a generator cannot be a task"
 
 FORMS: dict[str, tuple[Function, dict[str, str]]] = {
     "function": (plain, {"async": BLOCKS}),
-    "coroutine function": (coroutine, {"thread": ON_LOOP}),
-    "lambda": (lambda n, more=1: n + more, {"async": BLOCKS, "process": TOP}),
-    "nested function": (nested(), {"async": BLOCKS, "process": TOP}),
-    "partial": (functools.partial(plain, more=1), {"async": BLOCKS, "process": TOP}),
-    "partial of a coroutine function": (functools.partial(coroutine, more=1), {"thread": ON_LOOP, "process": TOP}),
-    "object that is called": (Adder(), {"async": BLOCKS, "process": TOP}),
-    "object that is awaited": (AsyncAdder(), {"thread": ON_LOOP, "process": TOP}),
-    "method of an object": (Adder().method, {"async": BLOCKS, "process": TOP}),
-    "method of a class": (Adder.of_class, {"thread": ON_LOOP, "process": TOP}),
+    "coroutine function": (coroutine, {"thread": NOT_IN_THREAD}),
+    "lambda": (lambda n, more=1: n + more, {"async": BLOCKS, "process": NOT_IMPORTABLE}),
+    "nested function": (nested(), {"async": BLOCKS, "process": NOT_IMPORTABLE}),
+    "partial": (functools.partial(plain, more=1), {"async": BLOCKS, "process": NOT_IMPORTABLE}),
+    "partial of a coroutine function": (
+        functools.partial(coroutine, more=1),
+        {"thread": NOT_IN_THREAD, "process": NOT_IMPORTABLE},
+    ),
+    "object that is called": (Adder(), {"async": BLOCKS, "process": NOT_IMPORTABLE}),
+    "object that is awaited": (AsyncAdder(), {"thread": NOT_IN_THREAD, "process": NOT_IMPORTABLE}),
+    "method of an object": (Adder().method, {"async": BLOCKS, "process": NOT_IMPORTABLE}),
+    "method of a class": (Adder.of_class, {"thread": NOT_IN_THREAD, "process": NOT_IMPORTABLE}),
     "generator": (generator, dict.fromkeys(EXECUTORS, YIELDS)),
     "async generator": (async_generator, dict.fromkeys(EXECUTORS, YIELDS)),
 }
 """For each kind of callable: a function that adds one, and the error of each executor that rejects it."""
 
 
-def as_it_is(function: Function) -> Function:
+def no_decorator(function: Function) -> Function:
     return function
 
 
@@ -101,13 +104,13 @@ def plain_decorator(function: Function) -> Function:
 def async_decorator(function: Function) -> Function:
     @functools.wraps(function)
     async def inner(*args: Any, **kwargs: Any) -> Any:
-        made = function(*args, **kwargs)
-        return await made if inspect.isawaitable(made) else made
+        subject = function(*args, **kwargs)
+        return await subject if inspect.isawaitable(subject) else subject
 
     return inner
 
 
-def giving_decorator(function: Function) -> Function:
+def injecting_decorator(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
         return function(*args, more=1, **kwargs)
@@ -115,53 +118,53 @@ def giving_decorator(function: Function) -> Function:
     return inner
 
 
-DECORATORS = (as_it_is, plain_decorator, async_decorator, giving_decorator)
+DECORATORS = (no_decorator, plain_decorator, async_decorator, injecting_decorator)
 
 
-def refusal_of(form: str, decorator: Function, executor: str) -> str | None:
+def expected_error(form: str, decorator: Function, executor: str) -> str | None:
     """Return the expected error for a combination, or None if it should run."""
-    why = FORMS[form][1].get(executor)
-    if decorator is as_it_is or (why == TOP and not form.startswith("method")):
-        return why  # a decorated method is a plain function, which a child process can import by name
+    error = FORMS[form][1].get(executor)
+    if decorator is no_decorator or (error == NOT_IMPORTABLE and not form.startswith("method")):
+        return error  # a decorated method is a plain function, which a child process can import by name
     if decorator is async_decorator:
-        return ON_LOOP if executor == "thread" else None
+        return NOT_IN_THREAD if executor == "thread" else None
     # A plain decorator may return an awaitable. That is known only after the call, so every executor awaits it.
-    return BLOCKS if executor == "async" and why == BLOCKS else None
+    return BLOCKS if executor == "async" and error == BLOCKS else None
 
 
-async def value_of(made: Any) -> Any:
-    return await made if inspect.isawaitable(made) else made
+async def resolve(subject: Any) -> Any:
+    return await subject if inspect.isawaitable(subject) else subject
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
-@pytest.mark.parametrize("decorator", DECORATORS, ids=lambda it: it.__name__)
-@pytest.mark.parametrize("form", [it for it in FORMS if "generator" not in it])
+@pytest.mark.parametrize("decorator", DECORATORS, ids=lambda item: item.__name__)
+@pytest.mark.parametrize("form", [item for item in FORMS if "generator" not in item])
 def test_each_combination_matches_a_direct_call_or_is_rejected(
     form: str, decorator: Function, executor: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     function = decorator(FORMS[form][0])
-    why = refusal_of(form, decorator, executor)
+    error = expected_error(form, decorator, executor)
     define = task(name="it", executor=executor)
-    if why is not None:
-        with pytest.raises(TaskInvalid, match=f"^task it: executor='{executor}': .*{why}"):
+    if error is not None:
+        with pytest.raises(TaskInvalid, match=f"^task it: executor='{executor}': .*{error}"):
             define(function)
         return
-    made = define(function)
-    monkeypatch.setitem(globals(), "it", made)  # bind it in the module, as a decorator would
-    handler = made.handler(None)
+    subject = define(function)
+    monkeypatch.setitem(globals(), "it", subject)  # bind it in the module, as a decorator would
+    handler = subject.handler(None)
 
     async def scenario() -> tuple[Any, Any, Any]:
-        called, inline = await value_of(made(6)), await value_of(made.run(6))
+        called, inline = await resolve(subject(6)), await resolve(subject.run(6))
         if handler.source is not None:
-            return called, inline, await value_of(find_function(handler.source)({"n": 6}))
-        async with Stage(handler) as stage:
+            return called, inline, await resolve(find_function(handler.source)({"n": 6}))
+        async with Harness(handler) as stage:
             return called, inline, decode((await stage.run("it", n=6)).outcome.result)
 
     assert asyncio.run(scenario()) == (7, 7, 7)
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
-@pytest.mark.parametrize("form", [it for it in FORMS if "generator" in it])
+@pytest.mark.parametrize("form", [item for item in FORMS if "generator" in item])
 def test_every_executor_rejects_generators(form: str, executor: Any) -> None:
     function, refused = FORMS[form]
     with pytest.raises(TaskInvalid, match=refused[executor]):

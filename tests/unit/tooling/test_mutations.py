@@ -9,32 +9,32 @@ from tests.mutations.__main__ import TrialOutput, main
 from tests.mutations.lines import LINES, LineMutation, OutdatedMutation, mutated_source
 
 LEAST_COUNT = 25
-PROMISES = {f"P{number}" for number in range(1, 8)}
+GUARANTEES = {f"P{number}" for number in range(1, 8)}
 
 
-@pytest.mark.parametrize("what", LINES)
-def test_every_mutation_still_applies(what: str) -> None:
-    file, text = mutated_source(LINES[what])
+@pytest.mark.parametrize("name", LINES)
+def test_every_mutation_still_applies(name: str) -> None:
+    file, text = mutated_source(LINES[name])
     assert text != file.read_text(encoding="utf-8")
     compile(text, str(file), "exec")
 
 
 def test_every_guarantee_has_line_mutations() -> None:
     assert len(LINES) >= LEAST_COUNT
-    assert {it.guarantee for it in LINES.values()} == PROMISES
+    assert {mutation.guarantee for mutation in LINES.values()} == GUARANTEES
 
 
 @pytest.mark.parametrize(
-    "it",
+    "mutation",
     [
         LineMutation("P1", "dispatch.loans", "no such line", ""),
         LineMutation("P1", "dispatch.loans", "self", ""),
         LineMutation("P1", "gone", "x", ""),
     ],
 )
-def test_outdated_mutation_raises_an_error(it: LineMutation) -> None:
+def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
     with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero/core/"):
-        mutated_source(it)
+        mutated_source(mutation)
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
@@ -55,7 +55,7 @@ def test_mutation_that_only_slows_recovery_is_caught() -> None:
 
 
 def test_surviving_mutation_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def nothing(what: str, scene: str, first: int, last: int) -> TrialOutput:
+    def nothing(name: str, scenario: str, first: int, last: int) -> TrialOutput:
         return TrialOutput(None, "", 0.0)
 
     monkeypatch.setattr(command, "look", nothing)
@@ -81,10 +81,10 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
 def test_seed_that_fails_without_the_mutation_is_skipped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def look(what: str, scene: str, first: int, last: int) -> TrialOutput:
-        return TrialOutput(first if what or first == 0 else None, "P1: lost", 0.5)
+    def find_seed(name: str, scenario: str, first: int, last: int) -> TrialOutput:
+        return TrialOutput(first if name or first == 0 else None, "P1: lost", 0.5)
 
-    monkeypatch.setattr(command, "look", look)
+    monkeypatch.setattr(command, "look", find_seed)
     assert main(["--seeds", "5", "--jobs", "1", "a window update is not sent"]) == 0
     assert capsys.readouterr().out.startswith("caught by seed 1 ")
 

@@ -13,7 +13,7 @@ from tests import soak
 from tests.soak import Trial, chaos, partitions, run, seeds, steady
 
 
-def said(code: str) -> Trial:
+def python_trial(code: str) -> Trial:
     return Trial([sys.executable, "-c", code], {"WHAT": "a b"})
 
 
@@ -25,25 +25,27 @@ def test_each_trial_prints_as_a_repeatable_command() -> None:
 
 
 def test_trial_gets_its_environment_and_returns_status_and_output() -> None:
-    assert run(said("import os; print(os.environ['WHAT'])")) == (True, "a b\n")
-    assert run(said("print('oh'); raise SystemExit(3)")) == (False, "oh\n")
+    assert run(python_trial("import os; print(os.environ['WHAT'])")) == (True, "a b\n")
+    assert run(python_trial("print('oh'); raise SystemExit(3)")) == (False, "oh\n")
 
 
 def test_hanging_trial_is_stopped_after_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "TRIAL_S", 0.5)
-    is_well, told = run(said("import time; print('begun', flush=True); time.sleep(600)"))
-    assert not is_well
-    assert told.startswith("timed out after")
+    passed, output = run(python_trial("import time; print('begun', flush=True); time.sleep(600)"))
+    assert not passed
+    assert output.startswith("timed out after")
 
 
-@pytest.mark.parametrize(("at", "told"), [("1a2b3c-dirty", "to repeat it, at 1a2b3c-dirty: "), ("", "to repeat it: ")])
+@pytest.mark.parametrize(
+    ("revision", "expected"), [("1a2b3c-dirty", "to repeat it, at 1a2b3c-dirty: "), ("", "to repeat it: ")]
+)
 def test_first_failure_stops_the_soak_and_prints_its_command(
-    at: str, told: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    revision: str, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(soak, "commit", lambda: at)
+    monkeypatch.setattr(soak, "commit", lambda: revision)
     trials = {
-        "good": lambda seed, jobs: said("print('all is well')"),
-        "bad": lambda seed, jobs: said(f"print('story'); print('seed {seed}'); raise SystemExit(1)"),
+        "good": lambda seed, jobs: python_trial("print('all is well')"),
+        "bad": lambda seed, jobs: python_trial(f"print('story'); print('seed {seed}'); raise SystemExit(1)"),
     }
     assert soak.soak(1, 5, 1, trials) == 1
     good, bad, *rest = capsys.readouterr().out.splitlines()
@@ -51,7 +53,7 @@ def test_first_failure_stops_the_soak_and_prints_its_command(
     assert good.endswith("all is well")
     assert bad.startswith("round 1  bad         BROKEN")
     assert rest[:2] == ["story", "seed 5"]
-    assert rest[-1].startswith(f"{told}WHAT=")
+    assert rest[-1].startswith(f"{expected}WHAT=")
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
@@ -65,5 +67,5 @@ def test_commit_is_described_only_in_a_git_checkout(tmp_path: Path, monkeypatch:
 
 
 def test_soak_ends_when_time_is_up(capsys: pytest.CaptureFixture[str]) -> None:
-    assert soak.soak(0, 5, 1, {"good": lambda seed, jobs: said("print('fine')")}) == 0
+    assert soak.soak(0, 5, 1, {"good": lambda seed, jobs: python_trial("print('fine')")}) == 0
     assert len(capsys.readouterr().out.splitlines()) == 1

@@ -26,8 +26,8 @@ from zhero.views.events import (
 from zhero.views.log import format_event
 
 PATIENCE_S = 10.0
-LIFE = Incarnation(NodeId(bytes(range(16))), 1, 0)
-MEMBER = MemberInfo(LIFE, "web-1", "tcp://10.0.0.7:7040", 1, "0")
+INCARNATION = Incarnation(NodeId(bytes(range(16))), 1, 0)
+MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://10.0.0.7:7040", 1, "0")
 JOB = JobId(17)
 VALUES: dict[str, Any] = {
     "job": JOB,
@@ -41,7 +41,7 @@ VALUES: dict[str, Any] = {
     "ran_ms": 7,
     "why": "stopped",
     "waiting": 3,
-    "peer": LIFE,
+    "peer": INCARNATION,
     "what": "sent a Pong",
     "member": MEMBER,
     "joined": 4,
@@ -52,7 +52,7 @@ VALUES: dict[str, Any] = {
     "waited_ms": 10_000,
     "others": 2,
     "span_ms": 3_000,
-    "life": LIFE,
+    "life": INCARNATION,
     "other": MEMBER,
     "owner": MEMBER,
     "epoch": 3,
@@ -69,12 +69,12 @@ VALUES: dict[str, Any] = {
     "function": "shop:add",
     "instead": "shop:plus",
 }
-KINDS: tuple[type[Any], ...] = get_args(facts.EngineEvent)
-SILENT = {facts.DeadLetterDropped, facts.ReportIgnored, facts.PeerMisbehaved}
+EVENT_TYPES: tuple[type[Any], ...] = get_args(facts.EngineEvent)
+LOG_ONLY = {facts.DeadLetterDropped, facts.ReportIgnored, facts.PeerMisbehaved}
 
 
-def fact(kind: type[Any], **given: Any) -> Any:
-    return kind(**{it.name: VALUES[it.name] for it in fields(kind) if it.default is MISSING} | given)
+def engine_event(kind: type[Any], **overrides: Any) -> Any:
+    return kind(**{item.name: VALUES[item.name] for item in fields(kind) if item.default is MISSING} | overrides)
 
 
 def event(number: int) -> JobEvent:
@@ -89,77 +89,86 @@ async def read(events: Events, count: int) -> list[Event]:
 # --- conversion of engine events --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", EVENT_TYPES, ids=lambda kind: kind.__name__)
 def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> None:
-    said = format_event(fact(kind))
-    assert said is not None
-    assert said[1].startswith(("· ", "! "))
-    assert (to_public_event(fact(kind)) is None) == (kind in SILENT)
+    entry = format_event(engine_event(kind))
+    assert entry is not None
+    assert entry[1].startswith(("· ", "! "))
+    assert (to_public_event(engine_event(kind)) is None) == (kind in LOG_ONLY)
 
 
 @pytest.mark.parametrize(
-    ("told", "expected"),
+    ("source", "expected"),
     [
-        (fact(facts.PeerJoined), MemberEvent("joined", "web-1", LIFE.node.hex(), MEMBER.endpoint, "number 4")),
-        (fact(facts.PeerDied), MemberEvent("died", "web-1", LIFE.node.hex(), MEMBER.endpoint, "refused")),
-        (fact(facts.PeerLeft), MemberEvent("left", "web-1", LIFE.node.hex(), MEMBER.endpoint)),
-        (fact(facts.PeerLagging), MemberEvent("lagging", "web-1", LIFE.node.hex(), MEMBER.endpoint, "1500 ms")),
         (
-            fact(facts.PeerLagging, lagging=False),
-            MemberEvent("recovered", "web-1", LIFE.node.hex(), MEMBER.endpoint),
-        ),
-        (fact(facts.Joined), NodeEvent("joined", "number 4, 2 others")),
-        (
-            fact(facts.OwnerChanged),
-            MemberEvent("owner_changed", "web-1", LIFE.node.hex(), MEMBER.endpoint, "epoch 3"),
+            engine_event(facts.PeerJoined),
+            MemberEvent("joined", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "number 4"),
         ),
         (
-            fact(facts.OwnerChanged, mine=True),
-            MemberEvent("owner_changed", "web-1", LIFE.node.hex(), MEMBER.endpoint, "epoch 3, this node"),
+            engine_event(facts.PeerDied),
+            MemberEvent("died", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "refused"),
         ),
-        (fact(facts.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
-        (fact(facts.Degraded), NodeEvent("degraded", jobs=6)),
-        (fact(facts.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
-        (fact(facts.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),
-        (fact(facts.JobRetried), JobEvent("retried", f"{17:032x}", "add", 2, 0, "ValueError: no luck")),
-        (fact(facts.JobRetried, snoozed=True, failure=None), JobEvent("snoozed", f"{17:032x}", "add", 2)),
-        (fact(facts.JobFinished), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
-        (fact(facts.TaskMissing), TaskEvent("missing", "add", "3 jobs wait")),
+        (engine_event(facts.PeerLeft), MemberEvent("left", "web-1", INCARNATION.node.hex(), MEMBER.endpoint)),
+        (
+            engine_event(facts.PeerLagging),
+            MemberEvent("lagging", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "1500 ms"),
+        ),
+        (
+            engine_event(facts.PeerLagging, lagging=False),
+            MemberEvent("recovered", "web-1", INCARNATION.node.hex(), MEMBER.endpoint),
+        ),
+        (engine_event(facts.Joined), NodeEvent("joined", "number 4, 2 others")),
+        (
+            engine_event(facts.OwnerChanged),
+            MemberEvent("owner_changed", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "epoch 3"),
+        ),
+        (
+            engine_event(facts.OwnerChanged, mine=True),
+            MemberEvent("owner_changed", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "epoch 3, this node"),
+        ),
+        (engine_event(facts.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
+        (engine_event(facts.Degraded), NodeEvent("degraded", jobs=6)),
+        (engine_event(facts.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
+        (engine_event(facts.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),
+        (engine_event(facts.JobRetried), JobEvent("retried", f"{17:032x}", "add", 2, 0, "ValueError: no luck")),
+        (engine_event(facts.JobRetried, snoozed=True, failure=None), JobEvent("snoozed", f"{17:032x}", "add", 2)),
+        (engine_event(facts.JobFinished), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
+        (engine_event(facts.TaskMissing), TaskEvent("missing", "add", "3 jobs wait")),
     ],
     ids=str,
 )
-def test_engine_event_converts_to_the_expected_public_event(told: Any, expected: Event) -> None:
-    assert to_public_event(told) == expected
+def test_engine_event_converts_to_the_expected_public_event(source: Any, expected: Event) -> None:
+    assert to_public_event(source) == expected
 
 
 @pytest.mark.parametrize(
-    ("told", "level", "text"),
+    ("source", "level", "text"),
     [
-        (fact(facts.OwnerChanged), logging.INFO, "· owner elected node=web-1 node_id=00010203 term=3"),
+        (engine_event(facts.OwnerChanged), logging.INFO, "· owner elected node=web-1 node_id=00010203 term=3"),
         (
-            fact(facts.OwnerChanged, mine=True),
+            engine_event(facts.OwnerChanged, mine=True),
             logging.INFO,
             "· owner elected node=web-1 node_id=00010203 term=3: this node",
         ),
-        (fact(facts.TakeoverCompleted), logging.INFO, "· failover complete from=web-2 jobs=6"),
+        (engine_event(facts.TakeoverCompleted), logging.INFO, "· failover complete from=web-2 jobs=6"),
         (
-            fact(facts.Degraded),
+            engine_event(facts.Degraded),
             logging.WARNING,
             "! jobs under-replicated jobs=6: they have fewer backups than configured",
         ),
-        (fact(facts.Degraded, jobs=0), logging.INFO, "· replication restored: no job is under-replicated"),
+        (engine_event(facts.Degraded, jobs=0), logging.INFO, "· replication restored: no job is under-replicated"),
     ],
     ids=str,
 )
-def test_owner_failover_and_replication_log_lines(told: Any, level: int, text: str) -> None:
-    assert format_event(told) == (level, text)
+def test_owner_failover_and_replication_log_lines(source: Any, level: int, text: str) -> None:
+    assert format_event(source) == (level, text)
 
 
 @pytest.mark.parametrize("status", Status)
 def test_every_job_status_is_an_event_kind(status: Status) -> None:
-    found = to_public_event(fact(facts.JobFinished, status=status))
-    assert isinstance(found, JobEvent)
-    assert found.kind in get_args(module.JobEventKind)
+    public_event = to_public_event(engine_event(facts.JobFinished, status=status))
+    assert isinstance(public_event, JobEvent)
+    assert public_event.kind in get_args(module.JobEventKind)
 
 
 # --- the event stream -------------------------------------------------------------------------------------------------
@@ -171,7 +180,7 @@ def test_stream_yields_events_in_order_until_it_ends() -> None:
         for number in range(3):
             events.push(event(number))
         events.end()
-        assert [it async for it in events] == [event(0), event(1), event(2)]
+        assert [item async for item in events] == [event(0), event(1), event(2)]
 
     asyncio.run(main())
 
@@ -186,7 +195,7 @@ def test_waiting_reader_is_woken() -> None:
         assert await waiting == [event(0), event(1)]
 
         async def rest() -> list[Event]:
-            return [it async for it in events]
+            return [item async for item in events]
 
         ending = asyncio.ensure_future(rest())
         await asyncio.sleep(0)

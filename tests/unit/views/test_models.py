@@ -28,8 +28,8 @@ from zhero.core.schema.values import (
 )
 from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, to_json_value
 
-LIFE = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
-MEMBER = MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
+INCARNATION = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
+MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
 
 
 def info(**changes: Any) -> JobInfo:
@@ -46,7 +46,7 @@ def info(**changes: Any) -> JobInfo:
             enqueued_at_ms=1_700_000_000_123,
             run_at_ms=0,
             started_at_ms=0,
-            primary=LIFE,
+            primary=INCARNATION,
             node=None,
             parent=NO_JOB,
             number=0,
@@ -104,8 +104,8 @@ def test_timestamps_are_exact_to_the_millisecond() -> None:
 
 
 def test_node_is_shown_by_name_or_id_prefix() -> None:
-    assert JobView.of(info(node=LIFE), {LIFE: "web-1"}).node == "web-1"
-    assert JobView.of(info(node=LIFE)).node == "00010203"
+    assert JobView.of(info(node=INCARNATION), {INCARNATION: "web-1"}).node == "web-1"
+    assert JobView.of(info(node=INCARNATION)).node == "00010203"
 
 
 def test_child_job_has_its_parent_id() -> None:
@@ -136,10 +136,10 @@ def test_view_is_immutable() -> None:
 
 def test_job_dict_is_json_compatible() -> None:
     params = {"at": datetime(2030, 1, 1, tzinfo=UTC), "raw": b"\x00", "price": Decimal("1.50"), "pair": (1, 2), 3: {4}}
-    shown = JobView.of(info(params=codec.encode(params, "params"), run_at_ms=1_893_456_000_000)).to_dict()
-    assert json.loads(json.dumps(shown)) == shown
-    assert shown["run_at"] == "2030-01-01T00:00:00+00:00"
-    assert shown["params"] == {
+    data = JobView.of(info(params=codec.encode(params, "params"), run_at_ms=1_893_456_000_000)).to_dict()
+    assert json.loads(json.dumps(data)) == data
+    assert data["run_at"] == "2030-01-01T00:00:00+00:00"
+    assert data["params"] == {
         "at": "2030-01-01T00:00:00+00:00",
         "raw": "b'\\x00'",
         "price": "Decimal('1.50')",
@@ -171,22 +171,22 @@ def test_cluster_view_has_members_owner_and_schedules() -> None:
     )
     view = ClusterView.of(status)
     assert view.members == (
-        MemberView(LIFE.node.hex(), "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 2, ("sayHello",)),
+        MemberView(INCARNATION.node.hex(), "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 2, ("sayHello",)),
     )
     assert view.owner == view.members[0]
     assert ClusterView.of(replace(status, members=[MemberStatus(MEMBER, False, 8, 2, [])])).owner is None
     silent = ClusterView.of(replace(status, unreachable=["web-1"]))
     assert (silent.silent, silent.members[0].answered, view.members[0].answered) == (("web-1",), False, True)
-    shown = view.to_dict()
-    assert json.loads(json.dumps(shown)) == shown
-    assert shown["members"][0]["tasks"] == ["sayHello"]
-    assert shown["plans"] == [
+    data = view.to_dict()
+    assert json.loads(json.dumps(data)) == data
+    assert data["members"][0]["tasks"] == ["sayHello"]
+    assert data["plans"] == [
         {
             **{"name": "sayHello", "frequency_ms": 1000, "number": 7, "due_in_ms": None, "stopped": False},
             **{"cron": None, "tz": None, "next_at": None},
         }
     ]
-    assert shown["missing"] == ["gone"]
+    assert data["missing"] == ["gone"]
 
 
 @pytest.mark.parametrize(
@@ -194,8 +194,8 @@ def test_cluster_view_has_members_owner_and_schedules() -> None:
 )
 def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) -> None:
     info = ScheduleInfo("report", CRON_FREQUENCY_MS, 7, 5, False, f"0 17 * * * {zone}", 1_800_000_000_000)
-    shown = PlanView.of(info).to_dict()
-    assert (shown["frequency_ms"], shown["cron"], shown["tz"], shown["next_at"]) == (0, "0 17 * * *", zone, next_at)
+    data = PlanView.of(info).to_dict()
+    assert (data["frequency_ms"], data["cron"], data["tz"], data["next_at"]) == (0, "0 17 * * *", zone, next_at)
 
 
 def test_under_replicated_total_excludes_dead_members() -> None:

@@ -15,7 +15,7 @@ from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_par
 
 
 @pytest.mark.parametrize(
-    ("value", "text", "covered"),
+    ("value", "text", "expected"),
     [
         ("s3cr3t", "no user s3cr3t here", f"no user {HIDDEN} here"),
         ("s3cr3t", "xs3cr3ty", f"x{HIDDEN}y"),
@@ -33,8 +33,8 @@ from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_par
         ("tokenized", "the token of tokenized", f"the token of {HIDDEN}"),
     ],
 )
-def test_every_occurrence_of_a_sensitive_value_is_redacted(value: object, text: str, covered: str) -> None:
-    assert Redactor({"token": value, "other": "user here"}, ["token", "missing"]).redact(text) == covered
+def test_every_occurrence_of_a_sensitive_value_is_redacted(value: object, text: str, expected: str) -> None:
+    assert Redactor({"token": value, "other": "user here"}, ["token", "missing"]).redact(text) == expected
 
 
 def test_longest_overlapping_value_is_redacted_completely() -> None:
@@ -42,11 +42,11 @@ def test_longest_overlapping_value_is_redacted_completely() -> None:
 
 
 def test_partial_value_at_a_truncated_end_is_redacted() -> None:
-    veil = Redactor({"token": "abcdefgh"}, ["token"])
-    assert veil.redact("it was abcde", "end") == f"it was {HIDDEN}"
-    assert veil.redact("fgh it was", "begin") == f"{HIDDEN} it was"
-    assert veil.redact("nothing of it", "end") == "nothing of it"
-    assert veil.redact("it was abcdefgh", "end") == f"it was {HIDDEN}"
+    redactor = Redactor({"token": "abcdefgh"}, ["token"])
+    assert redactor.redact("it was abcde", "end") == f"it was {HIDDEN}"
+    assert redactor.redact("fgh it was", "begin") == f"{HIDDEN} it was"
+    assert redactor.redact("nothing of it", "end") == "nothing of it"
+    assert redactor.redact("it was abcdefgh", "end") == f"it was {HIDDEN}"
     again = Redactor({"token": "abcab"}, ["token"])
     assert again.redact("abcab, abcab", "begin") == f"{HIDDEN}, {HIDDEN}"
     assert again.redact("abcab, abcab", "end") == f"{HIDDEN}, {HIDDEN}"
@@ -71,11 +71,11 @@ def test_unknown_sensitive_name_gets_a_suggestion() -> None:
         def send(token: str) -> None: ...
 
 
-@pytest.mark.parametrize("wrong", ["token", 3, ("",), (None,), {"token": 1}, [f"t{n}" for n in range(101)]])
-def test_invalid_sensitive_option_is_rejected(wrong: Any) -> None:
+@pytest.mark.parametrize("invalid", ["token", 3, ("",), (None,), {"token": 1}, [f"t{n}" for n in range(101)]])
+def test_invalid_sensitive_option_is_rejected(invalid: Any) -> None:
     with pytest.raises(TaskInvalid, match="sensitive"):
 
-        @zhero.task(sensitive=wrong)
+        @zhero.task(sensitive=invalid)
         def send(**values: str) -> None: ...
 
 
@@ -136,15 +136,15 @@ def test_traceback_truncated_inside_a_secret_is_redacted(after: int) -> None:
 
 
 def test_huge_integer_does_not_break_redaction() -> None:
-    veil = Redactor({"pin": 10**5_000, "token": "s3cr3t"}, ("pin", "token"))
-    assert veil.redact(f"s3cr3t is wrong, as is {hex(10**5_000)}") == f"{HIDDEN} is wrong, as is {HIDDEN}"
+    redactor = Redactor({"pin": 10**5_000, "token": "s3cr3t"}, ("pin", "token"))
+    assert redactor.redact(f"s3cr3t is wrong, as is {hex(10**5_000)}") == f"{HIDDEN} is wrong, as is {HIDDEN}"
 
 
 def test_encoding_error_names_the_argument_but_hides_its_value() -> None:
     @zhero.task(sensitive=("token",))
     def send(token: object) -> None: ...
 
-    for act in (send.run, send.on(Nobody()).enqueue_soon):
+    for act in (send.run, send.on(StubHub()).enqueue_soon):
         with pytest.raises(ParamsInvalid) as caught:
             act({"s3cr3t": object()})
         assert "params['token'][" in str(caught.value)
@@ -152,7 +152,7 @@ def test_encoding_error_names_the_argument_but_hides_its_value() -> None:
         assert caught.value.__suppress_context__
 
 
-class Nobody:
+class StubHub:
     """A stub hub that provides only the payload limit."""
 
     payload_max_bytes = 1_000

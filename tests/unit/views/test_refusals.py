@@ -32,7 +32,7 @@ def hub() -> FakeHub:
 
 
 @pytest.mark.parametrize(
-    ("why", "kind"),
+    ("reason", "error_class"),
     [
         (Refusal.UNKNOWN_TASK, TaskNotFound),
         (Refusal.UNKNOWN_JOB, JobNotFound),
@@ -46,18 +46,20 @@ def hub() -> FakeHub:
         (Refusal.NOT_PRIMARY, NotReached),
     ],
 )
-def test_refusal_maps_to_its_exception_and_keeps_the_detail(why: Refusal, kind: type[ZheroError], hub: FakeHub) -> None:
-    error = error_from_refusal(Refused(why, "the {detail}"))
-    assert type(error) is kind
+def test_refusal_maps_to_its_exception_and_keeps_the_detail(
+    reason: Refusal, error_class: type[ZheroError], hub: FakeHub
+) -> None:
+    error = error_from_refusal(Refused(reason, "the {detail}"))
+    assert type(error) is error_class
     assert "the {detail}" in str(error)
-    hub.answers[Enqueue] = Refused(why, "it")
-    with pytest.raises(kind):
+    hub.answers[Enqueue] = Refused(reason, "it")
+    with pytest.raises(error_class):
         asyncio.run(enqueue_all(hub, "tick", [{}]))
 
 
 def test_every_refusal_has_an_exception() -> None:
-    for why in Refusal:
-        assert isinstance(error_from_refusal(Refused(why, "x")), ZheroError)
+    for reason in Refusal:
+        assert isinstance(error_from_refusal(Refused(reason, "x")), ZheroError)
 
 
 def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:

@@ -34,7 +34,7 @@ LOCAL = {"host": "localhost:8000", "authorization": f"Bearer {TOKEN}"}
 JSON = {**LOCAL, "content-type": "application/json"}
 
 
-class Engine(Hub):
+class EngineHub(Hub):
     """A hub whose cluster is one engine, driven by hand."""
 
     def __init__(self) -> None:
@@ -65,11 +65,11 @@ def token(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def hub() -> Engine:
-    return Engine()
+def hub() -> EngineHub:
+    return EngineHub()
 
 
-class Got:
+class Reply:
     """The status, headers and body of a response."""
 
     def __init__(self, status: int, headers: dict[str, str], body: bytes) -> None:
@@ -80,7 +80,7 @@ class Got:
         return json.loads(self.body)
 
 
-def ask(
+def send_request(
     application: Any,
     path: str,
     method: str = "GET",
@@ -90,7 +90,7 @@ def ask(
     query: str = "",
     client: str | None = "127.0.0.1",
     **scope: Any,
-) -> Got:
+) -> Reply:
     """Send one request to an ASGI application."""
     sent: list[Any] = []
 
@@ -100,7 +100,7 @@ def ask(
     async def send(message: dict[str, Any]) -> None:
         sent.append(message)
 
-    told = {
+    full_scope = {
         "type": "http",
         "http_version": "1.1",
         "method": method,
@@ -110,13 +110,13 @@ def ask(
         "client": client and (client, 5),
         **scope,
     }
-    asyncio.run(application(told, receive, send))
+    asyncio.run(application(full_scope, receive, send))
     begin, end = sent
-    return Got(begin["status"], {name.decode(): value.decode() for name, value in begin["headers"]}, end["body"])
+    return Reply(begin["status"], {name.decode(): value.decode() for name, value in begin["headers"]}, end["body"])
 
 
-def do(application: Any, action: str, **asked: Any) -> Got:
-    return ask(application, f"/api/{action}", "POST", headers=JSON, body=json.dumps(asked).encode())
+def post_action(application: Any, action: str, **payload: Any) -> Reply:
+    return send_request(application, f"/api/{action}", "POST", headers=JSON, body=json.dumps(payload).encode())
 
 
 # --- access control ---------------------------------------------------------------------------------------------------
@@ -139,36 +139,36 @@ def do(application: Any, action: str, **asked: Any) -> Got:
     ],
 )
 def test_local_admits_only_a_browser_on_this_machine(
-    hub: Engine, client: str | None, headers: dict[str, str], version: str, status: int
+    hub: EngineHub, client: str | None, headers: dict[str, str], version: str, status: int
 ) -> None:
     for path in ("/api/overview", "/"):
-        got = ask(
+        reply = send_request(
             app(hub, allow=local), path, headers=headers or {"accept": "*/*"}, client=client, http_version=version
         )
-        assert got.status == status, got.body
+        assert reply.status == status, reply.body
     assert bool(hub.calls) == (status == 200)
 
 
 @pytest.mark.parametrize("header", ["", "Bearer ", "Bearer wrong", "Bearer é", f"Basic {TOKEN}"])
-def test_local_request_without_the_token_is_refused(hub: Engine, header: str) -> None:
+def test_local_request_without_the_token_is_refused(hub: EngineHub, header: str) -> None:
     headers = {**JSON, "authorization": header, "cookie": "zhero-token-0=; zhero-token-1=wrong"}
     for method, path in (("GET", "/"), ("GET", "/api/jobs"), ("POST", "/api/retry"), ("POST", "/login")):
-        assert ask(app(hub), path, method, headers=headers).status == 403
+        assert send_request(app(hub), path, method, headers=headers).status == 403
     assert not hub.calls
 
 
-def test_login_cookie_works_on_another_worker(hub: Engine) -> None:
-    cookie = ask(app(hub), "/login", "POST").headers["set-cookie"]
+def test_login_cookie_works_on_another_worker(hub: EngineHub) -> None:
+    cookie = send_request(app(hub), "/login", "POST").headers["set-cookie"]
     assert "HttpOnly" in cookie
-    assert ask(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
+    assert send_request(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
 
 
-def test_metrics_are_open_unless_they_have_a_token(hub: Engine) -> None:
-    assert ask(app(hub), "/metrics", headers={"host": "x"}).status == 200
+def test_metrics_are_open_unless_they_have_a_token(hub: EngineHub) -> None:
+    assert send_request(app(hub), "/metrics", headers={"host": "x"}).status == 200
     closed, headers = app(hub, metrics_token="m" * 16), {"authorization": f"Bearer {'m' * 16}"}
-    assert ask(closed, "/metrics").status == 403
-    assert ask(closed, "/metrics", headers=headers).status == 200
-    assert ask(closed, "/api/jobs", headers=headers).status == 403
+    assert send_request(closed, "/metrics").status == 403
+    assert send_request(closed, "/metrics", headers=headers).status == 200
+    assert send_request(closed, "/api/jobs", headers=headers).status == 403
 
 
 @pytest.mark.parametrize("options", [{"token": "short"}, {"metrics_token": ""}, {"token": TOKEN, "allow": local}])
@@ -177,28 +177,28 @@ def test_unusable_token_is_refused(options: dict[str, Any]) -> None:
         app(**options)
 
 
-def test_backlog_separates_paused_jobs_from_ready_ones(hub: Engine) -> None:
+def test_backlog_separates_paused_jobs_from_ready_ones(hub: EngineHub) -> None:
     hub.node.enqueue("mail", 5)  # two of them are assigned
-    assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in ask(app(hub), "/metrics").body
-    do(app(hub), "pause", task="mail")
-    lines = ask(app(hub), "/metrics").body.decode().splitlines()
+    assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in send_request(app(hub), "/metrics").body
+    post_action(app(hub), "pause", task="mail")
+    lines = send_request(app(hub), "/metrics").body.decode().splitlines()
     assert 'zhero_backlog_jobs{task="mail",state="ready"} 0' in lines
     assert 'zhero_backlog_jobs{task="mail",state="paused"} 0' not in lines
     assert 'zhero_jobs{state="ready"} 0' in lines
 
 
-def test_wait_of_a_finished_job_is_observed(hub: Engine) -> None:
+def test_wait_of_a_finished_job_is_observed(hub: EngineHub) -> None:
     hub.node.finished(hub.put({}), Disposition.DONE, Outcome(Status.SUCCEEDED))
-    assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in ask(app(hub), "/metrics").body
+    assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in send_request(app(hub), "/metrics").body
 
 
-def test_series_start_at_zero(hub: Engine) -> None:
-    lines = ask(app(hub), "/metrics").body.decode().splitlines()
+def test_series_start_at_zero(hub: EngineHub) -> None:
+    lines = send_request(app(hub), "/metrics").body.decode().splitlines()
     assert 'zhero_jobs_ended_total{task="mail",node="n1",status="failed"} 0' in lines
     assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
 
-def test_allow_and_read_only_functions_control_access(hub: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_allow_and_read_only_functions_control_access(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
     async def allow(request: Any) -> str | None:
         return request.scope.get("user")
 
@@ -207,26 +207,28 @@ def test_allow_and_read_only_functions_control_access(hub: Engine, caplog: pytes
 
     job = hub.put({})
     hub.fail(job)
-    it = app(hub, allow=allow, read_only=is_guest)
-    assert ask(it, "/api/overview").status == 403
+    dashboard = app(hub, allow=allow, read_only=is_guest)
+    assert send_request(dashboard, "/api/overview").status == 403
     for user, status in (("guest", 403), ("ann\n", 200)):
-        assert ask(it, "/api/overview", client="10.0.0.7", user=user).json["visitor"]["may_act"] == (status == 200)
+        assert send_request(dashboard, "/api/overview", client="10.0.0.7", user=user).json["visitor"]["may_act"] == (
+            status == 200
+        )
         with caplog.at_level(logging.INFO, "zhero"):
-            got = ask(it, "/api/retry", "POST", headers=JSON, body=b'{"all": true}', user=user)
-        assert got.status == status
+            reply = send_request(dashboard, "/api/retry", "POST", headers=JSON, body=b'{"all": true}', user=user)
+        assert reply.status == status
     (line,) = [record.getMessage() for record in caplog.records]
     assert line == '· dashboard action user=ann\\n action=retry request={"all": true}'
 
 
-def test_basic_auth_accepts_only_the_right_password(hub: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_basic_auth_accepts_only_the_right_password(hub: EngineHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "WRONG_PASSWORD_DELAY_S", 0.0)
     site = asgi(Dashboard(hub, password="correct horse"))
 
     def status(given: str) -> int:
         headers = {"host": "jobs.example", **({"authorization": given} if given else {})}
-        got = ask(site, "/api/overview", headers=headers, client="10.0.0.7", http_version="1.0")
-        assert ("www-authenticate" in got.headers) == (got.status == 401)
-        return got.status
+        reply = send_request(site, "/api/overview", headers=headers, client="10.0.0.7", http_version="1.0")
+        assert ("www-authenticate" in reply.headers) == (reply.status == 401)
+        return reply.status
 
     def basic(text: str) -> str:
         return f"Basic {b64encode(text.encode()).decode()}"
@@ -252,41 +254,41 @@ def test_basic_auth_accepts_only_the_right_password(hub: Engine, monkeypatch: py
         ({"content-type": "application/x-www-form-urlencoded"}, 403),
     ],
 )
-def test_cross_origin_actions_are_refused(hub: Engine, headers: dict[str, str], status: int) -> None:
+def test_cross_origin_actions_are_refused(hub: EngineHub, headers: dict[str, str], status: int) -> None:
     hub.fail(hub.put({}))
-    got = ask(app(hub), "/api/discard", "POST", headers={**JSON, **headers}, body=b'{"all": true}')
-    assert got.status == status
+    reply = send_request(app(hub), "/api/discard", "POST", headers={**JSON, **headers}, body=b'{"all": true}')
+    assert reply.status == status
     assert hub.node.status().dead == (0 if status == 200 else 1)
 
 
-def test_get_request_cannot_run_an_action(hub: Engine) -> None:
-    assert ask(app(hub), "/api/discard", query="all=true").status == 404
-    assert ask(app(hub), "/", "POST", headers=JSON).status == 405
+def test_get_request_cannot_run_an_action(hub: EngineHub) -> None:
+    assert send_request(app(hub), "/api/discard", query="all=true").status == 404
+    assert send_request(app(hub), "/", "POST", headers=JSON).status == 405
     assert not hub.calls
 
 
 # --- probes and metrics -----------------------------------------------------------------------------------------------
 
 
-def test_probes_need_no_token_and_send_no_queries(hub: Engine) -> None:
+def test_probes_need_no_token_and_send_no_queries(hub: EngineHub) -> None:
     for path in ("/live", "/ready"):
-        assert ask(app(hub), path, client="10.0.0.7", headers={"host": "10.0.0.9"}).status == 200
-    assert ask(app(), "/live").status == 200
-    assert ask(app(), "/ready").status == 503
+        assert send_request(app(hub), path, client="10.0.0.7", headers={"host": "10.0.0.9"}).status == 200
+    assert send_request(app(), "/live").status == 200
+    assert send_request(app(), "/ready").status == 503
     assert not hub.calls
 
 
 SAMPLE = re.compile(r'([a-z_]+)(\{(?:[a-z]+="(?:[^"\\\n]|\\.)*",?)*\})? (\S+)')
 
 
-def test_metrics_are_valid_prometheus_text_without_duplicates(hub: Engine) -> None:
+def test_metrics_are_valid_prometheus_text_without_duplicates(hub: EngineHub) -> None:
     hub.node.define(MAIL, TaskSpec('a"b\\c\n'))
     hub.node.enqueue('a"b\\c\n')
     hub.fail(hub.put({}))
     hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
-    got = ask(app(hub), "/metrics")
-    assert got.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
-    lines = got.body.decode().splitlines()
+    reply = send_request(app(hub), "/metrics")
+    assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
+    lines = reply.body.decode().splitlines()
     samples = [line for line in lines if not line.startswith("#")]
     assert all(SAMPLE.fullmatch(line) for line in samples)
     assert len({line.rpartition(" ")[0] for line in samples}) == len(samples)
@@ -310,34 +312,34 @@ def test_metrics_are_valid_prometheus_text_without_duplicates(hub: Engine) -> No
 # --- screens ----------------------------------------------------------------------------------------------------------
 
 
-def test_job_list_is_filtered_and_paginated(hub: Engine) -> None:
+def test_job_list_is_filtered_and_paginated(hub: EngineHub) -> None:
     for number in range(60):
         hub.put({"to": number})
-    it = app(hub)
-    first = ask(it, "/api/jobs", query="queue=global&task=mail").json
+    dashboard = app(hub)
+    first = send_request(dashboard, "/api/jobs", query="queue=global&task=mail").json
     assert (len(first["jobs"]), first["total"]) == (50, 58)
-    rest = ask(it, "/api/jobs", query=f"queue=global&task=mail&after={first['more']}").json
+    rest = send_request(dashboard, "/api/jobs", query=f"queue=global&task=mail&after={first['more']}").json
     assert (len(rest["jobs"]), rest["more"]) == (8, None)
-    assert ask(it, "/api/jobs", query="after=nonsense").status == 400
+    assert send_request(dashboard, "/api/jobs", query="after=nonsense").status == 400
 
 
-def test_job_data_is_redacted_and_truncated(hub: Engine) -> None:
+def test_job_data_is_redacted_and_truncated(hub: EngineHub) -> None:
     job = hub.put({"to": EVIL, "token": "s3cret", "body": "x" * 1_000_000})
     hub.fail(job, EVIL)
-    it = app(hub)
-    row = ask(it, "/api/failed")
+    dashboard = app(hub)
+    row = send_request(dashboard, "/api/failed")
     assert len(row.body) < 2_000
-    whole = ask(it, "/api/job", query=f"id={job:032x}")
+    whole = send_request(dashboard, "/api/job", query=f"id={job:032x}")
     assert len(whole.body) < 30_000
-    for got in (row, whole):
-        assert got.headers["content-type"] == "application/json"
-        assert got.headers["x-content-type-options"] == "nosniff"
-        told = got.json["job"] if "job" in got.json else got.json["jobs"][0]
-        assert told["params"]["to"] == EVIL
-        assert told["params"]["token"] == "(hidden)"
-        assert told["params"]["body"].endswith("(1,000,000 characters)")
-        assert told["error"] == f"ValueError: {EVIL}"
-        assert b"s3cret" not in got.body
+    for reply in (row, whole):
+        assert reply.headers["content-type"] == "application/json"
+        assert reply.headers["x-content-type-options"] == "nosniff"
+        data = reply.json["job"] if "job" in reply.json else reply.json["jobs"][0]
+        assert data["params"]["to"] == EVIL
+        assert data["params"]["token"] == "(hidden)"
+        assert data["params"]["body"].endswith("(1,000,000 characters)")
+        assert data["error"] == f"ValueError: {EVIL}"
+        assert b"s3cret" not in reply.body
 
 
 def test_long_strings_lists_and_dicts_are_truncated() -> None:
@@ -346,58 +348,63 @@ def test_long_strings_lists_and_dicts_are_truncated() -> None:
     assert truncate({str(n): n for n in range(ITEMS_MAX_COUNT + 3)}, 4)["…"] == "(3 more)"
 
 
-def test_each_screen_endpoint_returns_its_data(hub: Engine) -> None:
-    it = app(hub)
+def test_each_screen_endpoint_returns_its_data(hub: EngineHub) -> None:
+    dashboard = app(hub)
     hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
-    assert ask(it, "/api/overview").json["queues"] == {"global": 0, "local": 0, "delayed": 1, "processing": 0}
-    (mail, tick) = ask(it, "/api/tasks").json["tasks"]
+    assert send_request(dashboard, "/api/overview").json["queues"] == {
+        "global": 0,
+        "local": 0,
+        "delayed": 1,
+        "processing": 0,
+    }
+    (mail, tick) = send_request(dashboard, "/api/tasks").json["tasks"]
     assert (mail["name"], mail["members"], mail["mean_ms"], mail["most_ms"]) == ("mail", 1, 375, 1000)
     assert tick["mean_ms"] is None
-    assert ask(it, "/api/task", query="name=mail").json["params"] is None
-    assert [plan["name"] for plan in ask(it, "/api/schedules").json["tasks"]] == ["tick"]
-    assert [member["name"] for member in ask(it, "/api/members").json["members"]] == ["n1"]
-    assert ask(it, "/api/job", query="id=nothing").status == 404
+    assert send_request(dashboard, "/api/task", query="name=mail").json["params"] is None
+    assert [plan["name"] for plan in send_request(dashboard, "/api/schedules").json["tasks"]] == ["tick"]
+    assert [member["name"] for member in send_request(dashboard, "/api/members").json["members"]] == ["n1"]
+    assert send_request(dashboard, "/api/job", query="id=nothing").status == 404
     hub.node.engine.set_stack_source(lambda job: f"line {job}")
-    assert ask(it, "/api/stack", query=f"id={7:032x}").json["stack"] == "line 7"
-    assert ask(it, "/api/nothing").status == 404
+    assert send_request(dashboard, "/api/stack", query=f"id={7:032x}").json["stack"] == "line 7"
+    assert send_request(dashboard, "/api/nothing").status == 404
 
 
 # --- actions ----------------------------------------------------------------------------------------------------------
 
 
-def test_failed_jobs_are_retried_and_discarded_by_id_or_in_bulk(hub: Engine) -> None:
+def test_failed_jobs_are_retried_and_discarded_by_id_or_in_bulk(hub: EngineHub) -> None:
     jobs = [hub.put({}) for _ in range(5)]
     for job in jobs:
         hub.fail(job)
-    it = app(hub)
-    assert do(it, "retry", ids=[f"{jobs[0]:032x}", "unknown"]).json == {"done": 1}
-    assert do(it, "discard", ids=[f"{job:032x}" for job in jobs[1:3]]).json == {"done": 2}
-    assert do(it, "retry", all=True, task="other").json == {"done": 0}
-    assert do(it, "retry", all=True, task="mail").json == {"done": 2}
+    dashboard = app(hub)
+    assert post_action(dashboard, "retry", ids=[f"{jobs[0]:032x}", "unknown"]).json == {"done": 1}
+    assert post_action(dashboard, "discard", ids=[f"{job:032x}" for job in jobs[1:3]]).json == {"done": 2}
+    assert post_action(dashboard, "retry", all=True, task="other").json == {"done": 0}
+    assert post_action(dashboard, "retry", all=True, task="mail").json == {"done": 2}
     assert hub.node.status().dead == 0
 
 
-def test_bulk_action_respects_the_filter(hub: Engine) -> None:
-    for why in ("no stamp", "no stamp", "no address"):
-        hub.fail(hub.put({}), why)
-    it = app(hub)
-    assert do(it, "discard", all=True, task="mail", text="stamp").json == {"done": 2}
-    assert do(it, "discard", all=True, text="nothing").json == {"done": 0}
+def test_bulk_action_respects_the_filter(hub: EngineHub) -> None:
+    for message in ("no stamp", "no stamp", "no address"):
+        hub.fail(hub.put({}), message)
+    dashboard = app(hub)
+    assert post_action(dashboard, "discard", all=True, task="mail", text="stamp").json == {"done": 2}
+    assert post_action(dashboard, "discard", all=True, text="nothing").json == {"done": 0}
     assert hub.node.status().dead == 1
 
 
-def test_pause_enqueue_cancel_and_schedule_actions_work(hub: Engine) -> None:
-    it = app(hub)
+def test_pause_enqueue_cancel_and_schedule_actions_work(hub: EngineHub) -> None:
+    dashboard = app(hub)
     hub.node.enqueue("mail", 2)  # Fill both worker slots.
-    assert do(it, "pause", task="mail", minutes=5).json == {"done": []}
+    assert post_action(dashboard, "pause", task="mail", minutes=5).json == {"done": []}
     assert len(hub.node.status().pauses) == 1
-    assert do(it, "resume", task="mail").json == {"done": True}
+    assert post_action(dashboard, "resume", task="mail").json == {"done": True}
     assert not hub.node.status().pauses
-    job = do(it, "enqueue", task="mail", params={"to": "ann", "n": "7"}).json["done"]
-    assert ask(it, "/api/job", query=f"id={job}").json["job"]["params"] == {"to": "ann", "n": 7}
-    assert do(it, "cancel", ids=[job]).json == {"done": 1}
-    assert do(it, "stop-task", task="tick").json == {"done": True}
-    assert do(it, "start-task", task="tick").json == {"done": True}
+    job = post_action(dashboard, "enqueue", task="mail", params={"to": "ann", "n": "7"}).json["done"]
+    assert send_request(dashboard, "/api/job", query=f"id={job}").json["job"]["params"] == {"to": "ann", "n": 7}
+    assert post_action(dashboard, "cancel", ids=[job]).json == {"done": 1}
+    assert post_action(dashboard, "stop-task", task="tick").json == {"done": True}
+    assert post_action(dashboard, "start-task", task="tick").json == {"done": True}
 
 
 @pytest.mark.parametrize(
@@ -417,44 +424,44 @@ def test_pause_enqueue_cancel_and_schedule_actions_work(hub: Engine) -> None:
         ("pause", b'{"task": ""}'),
     ],
 )
-def test_invalid_action_request_gets_400_with_a_reason(hub: Engine, action: str, body: bytes) -> None:
-    got = ask(app(hub), f"/api/{action}", "POST", headers=JSON, body=body)
-    assert got.status == 400
-    assert got.json["error"]
+def test_invalid_action_request_gets_400_with_a_reason(hub: EngineHub, action: str, body: bytes) -> None:
+    reply = send_request(app(hub), f"/api/{action}", "POST", headers=JSON, body=body)
+    assert reply.status == 400
+    assert reply.json["error"]
 
 
-def test_internal_error_is_logged_but_not_revealed(hub: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_logged_but_not_revealed(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
     def broken() -> Hub:
         raise RuntimeError("s3cret")
 
-    got = ask(app(broken), "/api/overview")
-    assert got.status == 500
-    assert b"s3cret" not in got.body
+    reply = send_request(app(broken), "/api/overview")
+    assert reply.status == 500
+    assert b"s3cret" not in reply.body
     assert "s3cret" in caplog.text
 
 
 # --- servers ----------------------------------------------------------------------------------------------------------
 
 
-def test_mount_prefix_is_stripped_from_paths(hub: Engine) -> None:
+def test_mount_prefix_is_stripped_from_paths(hub: EngineHub) -> None:
     for path in ("/jobs/live", "/live"):
-        assert ask(app(hub), path, root_path="/jobs").status == 200
-    got = ask(app(hub), "/jobs", root_path="/jobs")
-    assert (got.status, got.headers["location"]) == (307, "jobs/")
+        assert send_request(app(hub), path, root_path="/jobs").status == 200
+    reply = send_request(app(hub), "/jobs", root_path="/jobs")
+    assert (reply.status, reply.headers["location"]) == (307, "jobs/")
 
 
-def test_oversized_request_gets_413(hub: Engine) -> None:
-    assert ask(app(hub), "/api/retry", "POST", headers=JSON, body=bytes(2_000_000)).status == 413
+def test_oversized_request_gets_413(hub: EngineHub) -> None:
+    assert send_request(app(hub), "/api/retry", "POST", headers=JSON, body=bytes(2_000_000)).status == 413
 
 
-def test_wsgi_application_serves_the_same_routes(hub: Engine) -> None:
+def test_wsgi_application_serves_the_same_routes(hub: EngineHub) -> None:
     def call(path: str, **environ: Any) -> tuple[str, bytes]:
-        told: dict[str, Any] = {"PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1", "SERVER_PROTOCOL": "HTTP/1.1"}
-        told["HTTP_AUTHORIZATION"] = LOCAL["authorization"]
-        setup_testing_defaults(told)
-        said: list[str] = []
-        body = wsgi(hub)({**told, **environ}, lambda status, headers: said.append(status))
-        return said[0], b"".join(body)
+        data: dict[str, Any] = {"PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1", "SERVER_PROTOCOL": "HTTP/1.1"}
+        data["HTTP_AUTHORIZATION"] = LOCAL["authorization"]
+        setup_testing_defaults(data)
+        received: list[str] = []
+        body = wsgi(hub)({**data, **environ}, lambda status, headers: received.append(status))
+        return received[0], b"".join(body)
 
     assert call("/live") == ("200 OK", b"alive\n")
     assert json.loads(call("/api/jobs", QUERY_STRING="queue=delayed")[1])["total"] == 1
@@ -463,17 +470,17 @@ def test_wsgi_application_serves_the_same_routes(hub: Engine) -> None:
     assert call("", SCRIPT_NAME="/jobs")[0] == "307 Temporary Redirect"
 
 
-async def _say(url: str, *requests: bytes) -> bytes:
+async def _exchange(url: str, *requests: bytes) -> bytes:
     """Send raw bytes to the server, and return everything that it sends before it closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2].strip("/")))
     writer.writelines(requests)
     async with asyncio.timeout(10):
-        said = await reader.read()
-    await _end(writer)
-    return said
+        received = await reader.read()
+    await _close(writer)
+    return received
 
 
-async def _end(writer: asyncio.StreamWriter) -> None:
+async def _close(writer: asyncio.StreamWriter) -> None:
     writer.close()
     with contextlib.suppress(ConnectionError):
         await writer.wait_closed()
@@ -503,38 +510,38 @@ async def _end(writer: asyncio.StreamWriter) -> None:
         (b"GET / HTTP/1.1\r\nX: " + b"x" * 2 * HEAD_MAX_BYTES, b"431"),
     ],
 )
-def test_builtin_server_rejects_malformed_requests(hub: Engine, request_: bytes, status: bytes) -> None:
+def test_builtin_server_rejects_malformed_requests(hub: EngineHub, request_: bytes, status: bytes) -> None:
     async def main() -> bytes:
         async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
-            return await _say(server.url, request_)
+            return await _exchange(server.url, request_)
 
-    said = asyncio.run(main())
-    assert said.split()[1] == status
-    assert said.endswith(b"\r\n\r\n") == request_.startswith(b"HEAD")
+    received = asyncio.run(main())
+    assert received.split()[1] == status
+    assert received.endswith(b"\r\n\r\n") == request_.startswith(b"HEAD")
 
 
-def test_builtin_server_reuses_limits_and_closes_connections(hub: Engine) -> None:
+def test_builtin_server_reuses_limits_and_closes_connections(hub: EngineHub) -> None:
     live = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
     async def main() -> None:
         async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
             last = live.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-            assert (await _say(server.url, live, live, last)).count(b"alive") == 3
+            assert (await _exchange(server.url, live, live, last)).count(b"alive") == 3
             port = int(server.url.rpartition(":")[2].strip("/"))
             with pytest.raises(BindFailed, match=str(port)):
                 await DashboardServer(Dashboard(hub), "127.0.0.1", port).__aenter__()
             idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX_COUNT)]
-            assert b"alive" in await _say(server.url, last)
+            assert b"alive" in await _exchange(server.url, last)
             assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # Evicted to admit the new connection.
         async with asyncio.timeout(10):
             with contextlib.suppress(ConnectionError):
                 assert await idle[-1][0].read() == b""
         for _, writer in idle:
-            await _end(writer)
+            await _close(writer)
 
     asyncio.run(main())
 
 
-def test_unknown_job_raises_job_not_found(hub: Engine) -> None:
+def test_unknown_job_raises_job_not_found(hub: EngineHub) -> None:
     with pytest.raises(JobNotFound):
         asyncio.run(hub.job("nothing"))

@@ -40,7 +40,7 @@ def test_queued_calls_release_capacity_after_node_starts_alone() -> None:
     cluster = Cluster(Limits(jobs_max=10, solo_after_ms=1_000))
     a = cluster.start("a", "absent")
     a.define(T)
-    a.works_ms = 1
+    a.run_duration_ms = 1
     jobs = a.put("t", 10)
     a.ask(AwaitResult(jobs[0]))
     cluster.run(3_000)

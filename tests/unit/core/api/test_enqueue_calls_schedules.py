@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import formed
+from tests.unit.cluster import form_cluster
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, FindJob, JobList, Refusal, Refused
 from zhero.core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobState, TaskSpec
 
 SPEC = TaskSpec(SCHEDULE_TASK)
 
 
-def put(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -> JobId | Refused:
+def enqueue_schedule(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -> JobId | Refused:
     job = node.new_id()
     call = Enqueue(SCHEDULE_TASK, [(job, NO_PARAMS)], delay_ms=delay_ms, key=name, replaces=True, follows=follows)
     answer = node.ask(call)
@@ -20,16 +20,18 @@ def put(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -
     return job if isinstance(answer, Accepted) else answer  # type: ignore[return-value]
 
 
-def live(node: Node, name: str) -> list[JobId]:
+def live_jobs(node: Node, name: str) -> list[JobId]:
     answer = node.ask(FindJob(NO_JOB, name))
-    return [it.job for it in answer.jobs if it.state is not JobState.ABSENT] if isinstance(answer, JobList) else []
+    return (
+        [info.job for info in answer.jobs if info.state is not JobState.ABSENT] if isinstance(answer, JobList) else []
+    )
 
 
 def test_schedule_replaces_the_one_with_the_same_name() -> None:
     node = Node(SPEC, capacity=4)
-    first, other = put(node, "a"), put(node, "b")
-    second = put(node, "a")
-    assert (live(node, "a"), live(node, "b")) == ([second], [other])
+    first, other = enqueue_schedule(node, "a"), enqueue_schedule(node, "b")
+    second = enqueue_schedule(node, "a")
+    assert (live_jobs(node, "a"), live_jobs(node, "b")) == ([second], [other])
     node.tick(1_001)
     assert set(node.started_jobs) == {second, other}
     assert first not in node.started_jobs
@@ -37,12 +39,12 @@ def test_schedule_replaces_the_one_with_the_same_name() -> None:
 
 def test_running_schedule_job_is_replaced_by_its_successor() -> None:
     node = Node(SPEC, capacity=4)
-    first = put(node, "a")
+    first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
     node.tick(1_001)
     node.started(first)
-    second = put(node, "a", follows=first)
-    assert live(node, "a") == [second]
+    second = enqueue_schedule(node, "a", follows=first)
+    assert live_jobs(node, "a") == [second]
     node.finished(first)
     node.tick(1_001)
     assert node.started_jobs == [second]
@@ -51,39 +53,39 @@ def test_running_schedule_job_is_replaced_by_its_successor() -> None:
 @pytest.mark.parametrize("how", ["changed", "removed"])
 def test_successor_is_refused_after_the_schedule_changed(how: str) -> None:
     node = Node(SPEC, capacity=4)
-    first = put(node, "a")
+    first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
     node.tick(1_001)
     node.started(first)
     if how == "changed":
-        changed = [put(node, "a", 5_000)]
+        changed = [enqueue_schedule(node, "a", 5_000)]
     else:
         assert node.ask(CancelJob(first)) is None  # The run report decides the answer.
         changed = []
-    assert put(node, "a", follows=first) == Refused(Refusal.ALREADY_QUEUED, "a")
+    assert enqueue_schedule(node, "a", follows=first) == Refused(Refusal.ALREADY_QUEUED, "a")
     node.finished(first)
-    assert live(node, "a") == changed
+    assert live_jobs(node, "a") == changed
 
 
 def test_schedule_names_survive_the_death_of_the_owner() -> None:
-    cluster = formed("a", "b", "c", specs=(SPEC,))
-    owner = next(peer for peer in cluster.peers.values() if peer.owns)
-    asker = next(peer for peer in cluster.peers.values() if not peer.owns)
+    cluster = form_cluster("a", "b", "c", specs=(SPEC,))
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)
 
-    def plan() -> JobId:
+    def create_schedule() -> JobId:
         job = cluster.new_id()
         call = Enqueue(SCHEDULE_TASK, [(job, NO_PARAMS)], delay_ms=60_000, key="it", replaces=True)
-        assert asker.hear(call) == Accepted([job])
+        assert caller.ask_and_wait(call) == Accepted([job])
         return job
 
-    first = plan()
+    first = create_schedule()
     cluster.run(1_000)
     cluster.kill(owner.name)
     cluster.run(10_000)
-    second = plan()
-    found = asker.hear(FindJob(NO_JOB, "it"))
+    second = create_schedule()
+    found = caller.ask_and_wait(FindJob(NO_JOB, "it"))
     assert isinstance(found, JobList)
-    assert [it.job for it in found.jobs] == [second]
-    assert asker.hear(CancelJob(first)) != ActionResult(True)
+    assert [info.job for info in found.jobs] == [second]
+    assert caller.ask_and_wait(CancelJob(first)) != ActionResult(True)
     cluster.run(70_000)
-    assert [it.run.job for it in cluster.begun] == [second]
+    assert [info.run.job for info in cluster.started_runs] == [second]

@@ -52,7 +52,7 @@ from zhero.core.schema.values import (
 
 MAIL, SMS, CLEAN = TaskSpec("mail"), TaskSpec("sms"), TaskSpec("clean", "all")
 TICK = TaskSpec("tick", frequency_ms=1000)
-NOBODY = JobId(12345)
+UNKNOWN_JOB = JobId(12345)
 
 
 def node_with_jobs_in_every_state() -> Node:
@@ -111,19 +111,19 @@ def test_job_state_and_queue_are_shown_at_each_stage() -> None:
     node = Node(MAIL)
     (job,) = node.enqueue("mail", delay_ms=100)
 
-    def hop() -> tuple[JobState, dict[str, int]]:
+    def snapshot() -> tuple[JobState, dict[str, int]]:
         info = node.find(job)
         assert info is not None
         return info.state, node.queues()
 
-    hops = [hop()]
+    stages = [snapshot()]
     node.tick(101)
-    hops.append(hop())
+    stages.append(snapshot())
     node.capacity(1)
-    hops.append(hop())
+    stages.append(snapshot())
     node.started(job)
-    hops.append(hop())
-    assert hops == [
+    stages.append(snapshot())
+    assert stages == [
         (JobState.DELAYED, {"delayed": 1}),
         (JobState.READY, {"global": 1}),
         (JobState.ASSIGNED, {"local": 1}),
@@ -135,22 +135,22 @@ def test_job_state_and_queue_are_shown_at_each_stage() -> None:
 
 
 def test_unknown_job_is_not_found() -> None:
-    assert Node(MAIL).ask(FindJob(NOBODY)) == Refused(Refusal.UNKNOWN_JOB, f"{NOBODY:032x}")
+    assert Node(MAIL).ask(FindJob(UNKNOWN_JOB)) == Refused(Refusal.UNKNOWN_JOB, f"{UNKNOWN_JOB:032x}")
 
 
-def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
+def page_sizes(node: Node, dead: bool = False) -> list[list[int]]:
     """List the jobs as a client. Return, for each page, the sizes of its jobs' arguments and tracebacks."""
     effects = node.send_from_client("cli", ClientRequest(1, ListJobs(dead=dead)))
-    parts: list[list[int]] = []
+    pages: list[list[int]] = []
     more = True
     while more:
-        messages = [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]
+        messages = [item for effect in effects if isinstance(effect, Send) for item in effect.frame.messages]
         assert len(messages) <= 1  # One page per tick, so that other work can run in between.
         for message in messages:
             assert isinstance(message, ClientResponse)
             assert isinstance(message.answer, JobList)
             more = message.more
-            parts.append(
+            pages.append(
                 [
                     len(info.params)
                     + (len(info.outcome.failure.traceback) if info.outcome and info.outcome.failure else 0)
@@ -161,46 +161,46 @@ def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
         node.now_ms += 1
         effects = node.engine.tick(node.now_ms)
     assert not effects
-    return parts
+    return pages
 
 
 def test_long_listing_reaches_a_client_in_bounded_pages() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=10_000))
     for size in (3000, 3000, 3000, 9000, 20_000, 10, 10):
         node.enqueue("mail", params=bytes(size))
-    parts = parts_of_list(node)
-    assert [size for part in parts for size in part] == [3000, 3000, 3000, 9000, 20_000, 10, 10]
-    assert all(sum(part) <= 10_000 or len(part) == 1 for part in parts)
+    pages = page_sizes(node)
+    assert [size for part in pages for size in part] == [3000, 3000, 3000, 9000, 20_000, 10, 10]
+    assert all(sum(part) <= 10_000 or len(part) == 1 for part in pages)
 
 
 def test_tracebacks_count_towards_the_page_size() -> None:
     node = Node(MAIL, capacity=20, limits=Limits(answer_max_bytes=10_000))
     for job in node.enqueue("mail", 20):
         node.finished(job, Disposition.DEAD, Outcome(Status.FAILED, failure=Failure("E", "no", "x" * 4000)))
-    parts = parts_of_list(node, dead=True)
-    assert sum(map(len, parts)) == 20
-    assert all(sum(part) <= 10_000 for part in parts)
+    pages = page_sizes(node, dead=True)
+    assert sum(map(len, pages)) == 20
+    assert all(sum(part) <= 10_000 for part in pages)
 
 
 def test_repeated_request_during_a_listing_returns_each_job_once() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=1_000))
     jobs = node.enqueue("mail", 30)
-    heard: list[JobId] = []
+    listed_jobs: list[JobId] = []
     more = True
     while more:
         effects = node.send_from_client("cli", ClientRequest(1, ListJobs()))
         node.now_ms += 1
         effects += node.engine.tick(node.now_ms)
-        for message in [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]:
+        for message in [item for effect in effects if isinstance(effect, Send) for item in effect.frame.messages]:
             assert isinstance(message, ClientResponse)
             assert isinstance(message.answer, JobList)
-            heard += [info.job for info in message.answer.jobs]
+            listed_jobs += [info.job for info in message.answer.jobs]
             more = message.more
-    assert heard == jobs
+    assert listed_jobs == jobs
 
 
 def test_empty_listing_is_one_page() -> None:
-    assert parts_of_list(Node(MAIL)) == [[]]
+    assert page_sizes(Node(MAIL)) == [[]]
 
 
 def page(node: Node, limit: int, after: SortKey | None = None, *, dead: bool = False) -> list[JobInfo]:
@@ -216,8 +216,8 @@ def test_pagination_orders_jobs_by_due_time() -> None:
         node.enqueue("mail", delay_ms=delay_ms)
         node.enqueue("sms", delay_ms=delay_ms)
     found: list[JobInfo] = []
-    while some := page(node, 2, found[-1].sort_key if found else None):
-        found += some
+    while batch := page(node, 2, found[-1].sort_key if found else None):
+        found += batch
     assert [info.run_at_ms and info.run_at_ms - info.enqueued_at_ms - 1 for info in found] == [0, 0, 100, 300, 500]
     assert [info.sort_key for info in found] == sorted(info.sort_key for info in found)
 
@@ -241,7 +241,7 @@ def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> No
     last = node.enqueue("mail", SCAN_COUNT, delay_ms=9_000)
     (first,) = node.enqueue("mail", delay_ms=1_000)
     assert node.ask(ListJobs(task, limit=3)) is None
-    while not (replies := [it for it in node.engine.tick(node.now_ms) if isinstance(it, Reply)]):
+    while not (replies := [item for item in node.engine.tick(node.now_ms) if isinstance(item, Reply)]):
         node.now_ms += 1
     (reply,) = replies
     assert isinstance(reply.answer, JobList)
@@ -254,13 +254,13 @@ def test_long_listing_is_built_over_several_ticks(limit: int) -> None:
     node = Node(MAIL)
     jobs = node.enqueue("mail", SCAN_COUNT + 1) + node.enqueue("mail", SCAN_COUNT)
     assert node.ask(ListJobs(limit=limit)) is None
-    ref, looks = node.last_ref, 0
-    while not (replies := [it for it in node.engine.tick(node.now_ms) if isinstance(it, Reply)]):
-        looks += 1
+    ref, tick_count = node.last_ref, 0
+    while not (replies := [item for item in node.engine.tick(node.now_ms) if isinstance(item, Reply)]):
+        tick_count += 1
         assert node.engine.deadline_ms() == node.now_ms + 1
         node.now_ms += 1
     (reply,) = replies
-    assert looks
+    assert tick_count
     assert reply.ref == ref
     assert isinstance(reply.answer, JobList)
     assert [info.job for info in reply.answer.jobs] == (jobs[:limit] if limit else jobs)
@@ -332,7 +332,7 @@ def test_dead_letter_outcome_outlives_the_result_ttl() -> None:
 
 
 def test_waiting_for_an_unknown_job_is_refused() -> None:
-    assert Node(MAIL).ask(AwaitResult(NOBODY)) == Refused(Refusal.UNKNOWN_JOB, f"{NOBODY:032x}")
+    assert Node(MAIL).ask(AwaitResult(UNKNOWN_JOB)) == Refused(Refusal.UNKNOWN_JOB, f"{UNKNOWN_JOB:032x}")
 
 
 def test_repeated_client_request_is_answered_once() -> None:
@@ -373,7 +373,7 @@ def test_number_of_waiting_callers_is_limited() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verdict", "cancelled"),
+    ("disposition", "cancelled"),
     [
         (Disposition.CANCELLED, True),
         (Disposition.RETRY, True),
@@ -382,11 +382,11 @@ def test_number_of_waiting_callers_is_limited() -> None:
         (Disposition.DEAD, False),
     ],
 )
-def test_cancel_answer_depends_on_how_the_run_finished(verdict: Disposition, cancelled: bool) -> None:
+def test_cancel_answer_depends_on_how_the_run_finished(disposition: Disposition, cancelled: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     assert node.ask(CancelJob(job)) is None
-    node.finished(job, verdict, delay_ms=10)
+    node.finished(job, disposition, delay_ms=10)
     assert node.answers == {node.last_ref: ActionResult(cancelled)}
 
 
@@ -407,10 +407,10 @@ def test_member_statistics_are_returned_on_request() -> None:
     node = node_with_jobs_in_every_state()
     node.engine.set_duration_source({"mail": [1.5, 2, 1]})
     assert node.ask(GetStats()).members == []
-    (mine,) = node.ask(GetStats(per_member=True)).members
-    assert mine.member.incarnation == ME.incarnation
-    assert mine.tasks["mail"]["dead"] == 1
-    assert mine.durations == {"mail": [1500, 2, 1]}
+    (own_stats,) = node.ask(GetStats(per_member=True)).members
+    assert own_stats.member.incarnation == ME.incarnation
+    assert own_stats.tasks["mail"]["dead"] == 1
+    assert own_stats.durations == {"mail": [1500, 2, 1]}
 
 
 def test_finished_jobs_are_counted_per_minute() -> None:
@@ -491,8 +491,8 @@ def test_status_shows_members_queues_schedules_and_uptime() -> None:
     assert member.tasks == ["clean", "mail", "sms", "tick"]
     assert status.queues == {"global": 1, "local": 2, "delayed": 3, "processing": 1}
     assert (status.dead, status.missing, status.uptime_ms) == (1, [], 50)
-    (plan,) = status.schedules
-    assert (plan.task, plan.frequency_ms, plan.due_in_ms, plan.stopped) == ("tick", 1000, 950, False)
+    (schedule,) = status.schedules
+    assert (schedule.task, schedule.frequency_ms, schedule.due_in_ms, schedule.stopped) == ("tick", 1000, 950, False)
 
 
 def test_schedule_has_a_due_time_only_while_it_waits() -> None:
@@ -503,8 +503,8 @@ def test_schedule_has_a_due_time_only_while_it_waits() -> None:
     node.finished(job)
     assert node.status().schedules[0].due_in_ms == 1000
     node.ask(StopTask("tick"))
-    (plan,) = node.status().schedules
-    assert (plan.due_in_ms, plan.stopped) == (None, True)
+    (schedule,) = node.status().schedules
+    assert (schedule.due_in_ms, schedule.stopped) == (None, True)
 
 
 def test_task_with_ready_jobs_and_no_member_is_reported_missing() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.membership import roster
 from zhero.core.schema.facts import TaskMixed
 from zhero.core.schema.gossip import GetTaskTable
@@ -16,17 +16,17 @@ from zhero.core.schema.values import JobId, TaskSpec
 SLOW = replace(TICK, frequency_ms=5_000)
 
 
-def plan_ms(cluster: Cluster) -> int:
+def schedule_interval_ms(cluster: Cluster) -> int:
     """Return the interval of the "tick" schedule on the owner."""
-    (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
+    (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
     log = owner.engine.shards.delayed
     assert log is not None
     return log.shard.schedules["tick"].frequency_ms
 
 
-def mixed(peer: Peer) -> list[str]:
+def mixed_tasks(peer: Peer) -> list[str]:
     """Return the tasks that the peer's status reports as defined differently."""
-    status = peer.hear(GetStatus())
+    status = peer.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
     return status.mixed
 
@@ -36,54 +36,54 @@ def redefine(peer: Peer, tick: TaskSpec) -> None:
 
 
 def test_owners_definition_wins_among_equal_versions() -> None:
-    cluster = formed("a", "b", "c", specs=(SLOW,))
+    cluster = form_cluster("a", "b", "c", specs=(SLOW,))
     a, b, c = cluster.peers.values()
-    assert a.owns
-    assert (mixed(a), a.told(TaskMixed)) == ([], [])
+    assert a.is_owner
+    assert (mixed_tasks(a), a.events_of(TaskMixed)) == ([], [])
     redefine(b, TICK)
     cluster.run(2_000)
     redefine(c, TICK)
     cluster.run(2_000)
-    assert plan_ms(cluster) == 5_000
-    assert [mixed(peer) for peer in (a, b, c)] == [["tick"]] * 3
-    assert [peer.told(TaskMixed) for peer in (a, b, c)] == [
+    assert schedule_interval_ms(cluster) == 5_000
+    assert [mixed_tasks(peer) for peer in (a, b, c)] == [["tick"]] * 3
+    assert [peer.events_of(TaskMixed) for peer in (a, b, c)] == [
         [TaskMixed("tick", 1)],
         [TaskMixed("tick", 2)],
         [TaskMixed("tick", 1)],
     ]
     redefine(a, TICK)
     cluster.run(2_000)
-    assert plan_ms(cluster) == 1_000
-    assert [mixed(peer) for peer in (a, b, c)] == [[]] * 3
+    assert schedule_interval_ms(cluster) == 1_000
+    assert [mixed_tasks(peer) for peer in (a, b, c)] == [[]] * 3
 
 
 def test_highest_task_version_wins() -> None:
-    cluster = formed("a", "b", "c", specs=(SLOW,))
+    cluster = form_cluster("a", "b", "c", specs=(SLOW,))
     a, _, c = cluster.peers.values()
     redefine(c, replace(TICK, version=1))
     cluster.run(2_000)
-    assert a.owns
-    assert plan_ms(cluster) == 1_000
-    assert a.told(TaskMixed) == [TaskMixed("tick", 2)]  # Its own definition and that of "b" differ.
+    assert a.is_owner
+    assert schedule_interval_ms(cluster) == 1_000
+    assert a.events_of(TaskMixed) == [TaskMixed("tick", 2)]  # Its own definition and that of "b" differ.
     cluster.kill("c")
     cluster.run(5_000)
-    assert plan_ms(cluster) == 5_000
-    assert mixed(a) == []
+    assert schedule_interval_ms(cluster) == 5_000
+    assert mixed_tasks(a) == []
 
 
 def test_conflicting_definitions_neither_skip_nor_repeat_occurrences() -> None:
-    cluster = formed("a", "b", "c", specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
     for number, name in enumerate(("c", "b", "a"), 1):
         redefine(cluster.peers[name], replace(TICK, scope="all" if number == 2 else "any", priority=number))
         cluster.run(5_000)
-    rounds = [it.run.number for it in cluster.begun if it.run.header.task == "tick"]
-    assert len(set(rounds)) == len(rounds)
-    assert max(rounds) - min(rounds) + 1 == len(rounds) >= 20
+    occurrences = [item.run.number for item in cluster.started_runs if item.run.header.task == "tick"]
+    assert len(set(occurrences)) == len(occurrences)
+    assert max(occurrences) - min(occurrences) + 1 == len(occurrences) >= 20
 
 
 def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
     old, new = TaskSpec("old"), TaskSpec("new")
-    cluster = formed("a", "b", "c", works_ms=50, specs=(old,))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=50, specs=(old,))
     jobs: list[JobId] = []
     for name in "abc":
         leaving = cluster.peers[name]
@@ -94,7 +94,7 @@ def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
                 jobs += peer.put("new", 20) if name != "a" else []
         cluster.until(lambda peer=leaving, ref=ref: ref in peer.replies)
         peer = cluster.restart(name, *set("abc") - {name})
-        peer.works_ms = 50
+        peer.run_duration_ms = 50
         peer.define(T, ONCE, ALL, new)
         cluster.run(3_000)
     waiting = len(jobs) - len(cluster.runs_of(jobs))
@@ -102,7 +102,7 @@ def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
     cluster.peers["a"].define(T, ONCE, ALL, new, old)
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) == len(jobs) == 200
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_task_table_hash_matches_the_first_release() -> None:
@@ -111,14 +111,14 @@ def test_task_table_hash_matches_the_first_release() -> None:
 
 
 def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     with monkeypatch.context() as later_version:
         # A newer version hashes options that this one does not decode.
         later_version.setattr(roster, "hash_task_table", lambda *_: 42)
         redefine(cluster.peers["b"], TICK)
     cluster.run(5_000)
     a = cluster.peers["a"]
-    assert "tick" in next(it.tasks for it in a.engine.members(a.clock_ms) if it.member.name == "b")
-    asked = len(cluster.said(GetTaskTable))
+    assert "tick" in next(item.tasks for item in a.engine.members(a.clock_ms) if item.member.name == "b")
+    request_count = len(cluster.sent(GetTaskTable))
     cluster.run(30_000)
-    assert len(cluster.said(GetTaskTable)) == asked
+    assert len(cluster.sent(GetTaskTable)) == request_count

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import FAILURE, Node
-from tests.unit.cluster import Cluster, Peer, formed
+from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
 from zhero.core.membership import membership
@@ -22,14 +22,14 @@ RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))
 PER = TaskSpec("per", result_ttl_ms=0, unique=UniqueRule(("customer",), per_ms=60_000))
 
 
-def params(**given: object) -> bytes:
-    return encode(given, "params")
+def params(**arguments: object) -> bytes:
+    return encode(arguments, "params")
 
 
-def put(node: Node, task: str, delay_ms: int = 0, **given: object) -> tuple[JobId, bool]:
+def enqueue_one(node: Node, task: str, delay_ms: int = 0, **arguments: object) -> tuple[JobId, bool]:
     """Enqueue a job. Return the id of the resulting job, and whether that job already existed."""
     job = node.new_id()
-    answer = node.ask(Enqueue(task, [(job, params(**given))], delay_ms=delay_ms))
+    answer = node.ask(Enqueue(task, [(job, params(**arguments))], delay_ms=delay_ms))
     assert isinstance(answer, Accepted), answer
     assert answer.existed is (answer.jobs != [job])
     return answer.jobs[0], answer.existed
@@ -91,22 +91,22 @@ def test_key_depends_on_the_task_and_the_parameter_names() -> None:
 
 def test_keep_returns_the_first_job_until_it_finishes() -> None:
     node = Node(KEEP, capacity=10)
-    first, existed = put(node, "keep", customer=7, text="a")
+    first, existed = enqueue_one(node, "keep", customer=7, text="a")
     assert not existed
-    assert put(node, "keep", customer=7, text="b") == (first, True)
-    assert put(node, "keep", customer=8) != (first, True)
+    assert enqueue_one(node, "keep", customer=7, text="b") == (first, True)
+    assert enqueue_one(node, "keep", customer=8) != (first, True)
     node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
-    assert put(node, "keep", customer=7) == (first, True)
+    assert enqueue_one(node, "keep", customer=7) == (first, True)
     node.tick(1_000)
     assert params_of(node, first) == params(customer=7, text="a")
     node.finished(first)
-    assert put(node, "keep", customer=7)[1] is False
+    assert enqueue_one(node, "keep", customer=7)[1] is False
 
 
 def test_duplicate_emits_an_event() -> None:
     node = Node(KEEP)
-    first, _ = put(node, "keep", customer=7)
-    put(node, "keep", customer=7)
+    first, _ = enqueue_one(node, "keep", customer=7)
+    enqueue_one(node, "keep", customer=7)
     assert node.events == [JobMerged(first, "keep", announce=True, replaced=False)]
 
 
@@ -122,14 +122,14 @@ def test_repeated_call_is_not_treated_as_a_duplicate() -> None:
 
 def test_job_being_cancelled_does_not_block_duplicates() -> None:
     node = Node(KEEP, capacity=10)
-    first, _ = put(node, "keep", customer=7)
+    first, _ = enqueue_one(node, "keep", customer=7)
     node.ask(CancelJob(first))
-    assert put(node, "keep", customer=7)[1] is False
+    assert enqueue_one(node, "keep", customer=7)[1] is False
 
 
 def test_raise_refuses_a_duplicate_with_the_first_jobs_id() -> None:
     node = Node(RAISE, capacity=10)
-    first, _ = put(node, "raise", customer=7)
+    first, _ = enqueue_one(node, "raise", customer=7)
     second = Enqueue("raise", [(node.new_id(), params(customer=7))])
     assert node.ask(second) == Refused(Refusal.ALREADY_QUEUED, format_job_id(first))
     node.finished(first)
@@ -139,7 +139,7 @@ def test_raise_refuses_a_duplicate_with_the_first_jobs_id() -> None:
 def test_batch_with_duplicates_is_merged_or_refused_as_a_whole() -> None:
     node = Node(KEEP, RAISE)
     for task in ("keep", "raise"):
-        put(node, task, customer=7)
+        enqueue_one(node, task, customer=7)
     three = [(node.new_id(), params(customer=number)) for number in (6, 7, 6)]
     answer = node.ask(Enqueue("keep", three))
     assert isinstance(answer, Accepted)
@@ -155,38 +155,38 @@ def test_batch_with_duplicates_is_merged_or_refused_as_a_whole() -> None:
 
 def test_finished_job_blocks_duplicates_within_its_window() -> None:
     node = Node(PER, capacity=10)
-    first, _ = put(node, "per", customer=7)
+    first, _ = enqueue_one(node, "per", customer=7)
     node.tick(10_000)
     node.finished(first)
     node.tick(49_000)
-    assert put(node, "per", customer=7) == (first, True)
+    assert enqueue_one(node, "per", customer=7) == (first, True)
     node.tick(1_001)
-    second, existed = put(node, "per", customer=7)
+    second, existed = enqueue_one(node, "per", customer=7)
     assert not existed
     node.tick(70_000)
-    assert put(node, "per", customer=7) == (second, True)
+    assert enqueue_one(node, "per", customer=7) == (second, True)
 
 
-@pytest.mark.parametrize("verdict", [Disposition.DEAD, Disposition.CANCELLED])
-def test_failed_or_cancelled_job_does_not_block_duplicates(verdict: Disposition) -> None:
+@pytest.mark.parametrize("disposition", [Disposition.DEAD, Disposition.CANCELLED])
+def test_failed_or_cancelled_job_does_not_block_duplicates(disposition: Disposition) -> None:
     node = Node(PER, capacity=10)
-    first, _ = put(node, "per", customer=7)
-    node.finished(first, verdict, FAILURE)
-    assert put(node, "per", customer=7)[1] is False
+    first, _ = enqueue_one(node, "per", customer=7)
+    node.finished(first, disposition, FAILURE)
+    assert enqueue_one(node, "per", customer=7)[1] is False
 
 
 def test_call_can_set_its_own_rule_or_a_custom_id() -> None:
     """A rule given in the call applies only to that call, and a custom id bypasses deduplication."""
     node = Node(KEEP, TaskSpec("t"), capacity=10)
-    given = params(customer=7)
+    arguments = params(customer=7)
     rule = UniqueRule()
     first, second = node.new_id(), node.new_id()
-    assert node.ask(Enqueue("t", [(first, given)], unique=rule)) == Accepted([first])
-    assert node.ask(Enqueue("t", [(second, given)], unique=rule)) == Accepted([first], existed=True)
-    assert node.ask(Enqueue("t", [(second, given)])) == Accepted([second])
-    put(node, "keep", customer=7)
+    assert node.ask(Enqueue("t", [(first, arguments)], unique=rule)) == Accepted([first])
+    assert node.ask(Enqueue("t", [(second, arguments)], unique=rule)) == Accepted([first], existed=True)
+    assert node.ask(Enqueue("t", [(second, arguments)])) == Accepted([second])
+    enqueue_one(node, "keep", customer=7)
     keyed = node.new_id()
-    assert node.ask(Enqueue("keep", [(keyed, given)], keyed=True, key="mine")) == Accepted([keyed])
+    assert node.ask(Enqueue("keep", [(keyed, arguments)], keyed=True, key="mine")) == Accepted([keyed])
 
 
 # --- replace ----------------------------------------------------------------------------------------------------------
@@ -197,9 +197,9 @@ AGAIN = TaskSpec("again", result_ttl_ms=3_600_000, unique=UniqueRule(("customer"
 
 def test_replace_uses_the_newest_arguments_and_delay() -> None:
     node = Node(REPLACE, capacity=10)
-    first, _ = put(node, "replace", 5_000, customer=7, text="a")
+    first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
     node.tick(4_000)
-    assert put(node, "replace", 5_000, customer=7, text="b") == (first, True)
+    assert enqueue_one(node, "replace", 5_000, customer=7, text="b") == (first, True)
     assert node.events == [JobMerged(first, "replace", announce=True, replaced=True)]
     node.tick(4_999)
     assert node.starts == []
@@ -209,22 +209,22 @@ def test_replace_uses_the_newest_arguments_and_delay() -> None:
 
 def test_max_wait_limits_repeated_replacement() -> None:
     node = Node(REPLACE, capacity=10)
-    first, _ = put(node, "replace", 5_000, customer=7, number=0)
+    first, _ = enqueue_one(node, "replace", 5_000, customer=7, number=0)
     for number in range(1, 15):
         node.tick(4_000)
-        assert put(node, "replace", 5_000, customer=7, number=number) == (first, True)
+        assert enqueue_one(node, "replace", 5_000, customer=7, number=number) == (first, True)
     assert node.runs == {}
     node.tick(4_001)
     assert params_of(node, first) == params(customer=7, number=14)
-    assert put(node, "replace", 5_000, customer=7, number=15)[1] is False
+    assert enqueue_one(node, "replace", 5_000, customer=7, number=15)[1] is False
 
 
 def test_replace_moves_a_job_between_ready_and_delayed() -> None:
     node = Node(REPLACE, capacity=1)
-    busy, _ = put(node, "replace", customer=1)
-    first, _ = put(node, "replace", 5_000, customer=7, text="a")
-    assert put(node, "replace", customer=7, text="b") == (first, True)
-    assert put(node, "replace", 1_000, customer=7, text="c") == (first, True)
+    busy, _ = enqueue_one(node, "replace", customer=1)
+    first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
+    assert enqueue_one(node, "replace", customer=7, text="b") == (first, True)
+    assert enqueue_one(node, "replace", 1_000, customer=7, text="c") == (first, True)
     node.finished(busy)
     assert node.starts == []
     node.tick(1_001)
@@ -233,17 +233,17 @@ def test_replace_moves_a_job_between_ready_and_delayed() -> None:
 
 def test_replace_creates_a_new_job_while_the_first_runs() -> None:
     node = Node(REPLACE, capacity=10)
-    first, _ = put(node, "replace", customer=7)
-    second, existed = put(node, "replace", customer=7)
+    first, _ = enqueue_one(node, "replace", customer=7)
+    second, existed = enqueue_one(node, "replace", customer=7)
     assert not existed
     assert node.runs.keys() == {first, second}
 
 
 def test_replace_keeps_the_retry_delay() -> None:
     node = Node(REPLACE, capacity=10)
-    first, _ = put(node, "replace", customer=7, text="a")
+    first, _ = enqueue_one(node, "replace", customer=7, text="a")
     node.finished(first, Disposition.RETRY, FAILURE, delay_ms=10_000)
-    assert put(node, "replace", customer=7, text="b") == (first, True)
+    assert enqueue_one(node, "replace", customer=7, text="b") == (first, True)
     node.tick(9_999)
     assert node.starts == []
     node.tick(2)
@@ -252,7 +252,7 @@ def test_replace_keeps_the_retry_delay() -> None:
 
 def test_last_duplicate_in_a_batch_wins() -> None:
     node = Node(REPLACE, capacity=10)
-    first, _ = put(node, "replace", 5_000, customer=7, number=0)
+    first, _ = enqueue_one(node, "replace", 5_000, customer=7, number=0)
     three = [(node.new_id(), params(customer=customer, number=2)) for customer in (7, 8, 8)]
     three[2] = (three[2][0], params(customer=8, number=3))
     answer = node.ask(Enqueue("replace", three))
@@ -266,13 +266,13 @@ def test_last_duplicate_in_a_batch_wins() -> None:
 
 def test_again_queues_one_follow_up_with_the_newest_arguments() -> None:
     node = Node(AGAIN, capacity=10)
-    first, _ = put(node, "again", customer=7, number=0)
-    second, existed = put(node, "again", customer=7, number=1)
+    first, _ = enqueue_one(node, "again", customer=7, number=0)
+    second, existed = enqueue_one(node, "again", customer=7, number=1)
     assert not existed
     for number in (2, 3):
-        assert put(node, "again", customer=7, number=number) == (second, True)
+        assert enqueue_one(node, "again", customer=7, number=number) == (second, True)
     assert node.runs.keys() == {first}
-    put(node, "again", customer=8)  # Jobs with other keys are not blocked.
+    enqueue_one(node, "again", customer=8)  # Jobs with other keys are not blocked.
     assert len(node.runs) == 2
     node.finished(first)
     assert params_of(node, second) == params(customer=7, number=3)
@@ -282,10 +282,10 @@ def test_again_queues_one_follow_up_with_the_newest_arguments() -> None:
 
 def test_follow_up_waits_for_all_retries() -> None:
     node = Node(AGAIN, capacity=10)
-    first, _ = put(node, "again", customer=7, number=0)
-    second, _ = put(node, "again", customer=7, number=1)
+    first, _ = enqueue_one(node, "again", customer=7, number=0)
+    second, _ = enqueue_one(node, "again", customer=7, number=1)
     node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
-    assert put(node, "again", customer=7, number=2) == (second, True)
+    assert enqueue_one(node, "again", customer=7, number=2) == (second, True)
     node.tick(101)
     assert node.runs.keys() == {first}
     node.finished(first, Disposition.DEAD, FAILURE)
@@ -294,10 +294,10 @@ def test_follow_up_waits_for_all_retries() -> None:
 
 def test_follow_up_broadcast_waits_for_all_child_jobs() -> None:
     node = Node(replace(AGAIN, scope="all"), capacity=10)
-    put(node, "again", customer=7, number=0)
-    second, existed = put(node, "again", customer=7, number=1)
+    enqueue_one(node, "again", customer=7, number=0)
+    second, existed = enqueue_one(node, "again", customer=7, number=1)
     assert not existed
-    assert put(node, "again", customer=7, number=2) == (second, True)
+    assert enqueue_one(node, "again", customer=7, number=2) == (second, True)
     (part,) = node.runs
     node.finished(part)
     assert [run.params for run in node.runs.values()] == [params(customer=7, number=number) for number in (0, 2)]
@@ -306,8 +306,8 @@ def test_follow_up_broadcast_waits_for_all_child_jobs() -> None:
 @pytest.mark.parametrize("is_cancelled", [True, False])
 def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: bool) -> None:
     node = Node(AGAIN, capacity=10)
-    first, _ = put(node, "again", customer=7)
-    second, _ = put(node, "again", 1_000, customer=7)
+    first, _ = enqueue_one(node, "again", customer=7)
+    second, _ = enqueue_one(node, "again", 1_000, customer=7)
     if is_cancelled:
         node.ask(CancelJob(second))
     node.tick(1_001)
@@ -318,8 +318,8 @@ def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: boo
 
 def test_paused_follow_up_starts_after_resume() -> None:
     node = Node(AGAIN, capacity=10, matches=matches)
-    first, _ = put(node, "again", customer=7)
-    second, _ = put(node, "again", customer=7)
+    first, _ = enqueue_one(node, "again", customer=7)
+    second, _ = enqueue_one(node, "again", customer=7)
     node.ask(PauseJobs("again", params(customer=7)))
     node.finished(first)
     assert node.runs.keys() == {first}
@@ -334,23 +334,23 @@ PER_DAY = (LimitSpec("day", 1, "day"),)
 
 def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
     node = Node(replace(REPLACE, limits=PER_DAY), capacity=10)
-    busy = [put(node, "replace", customer=day, day=day)[0] for day in (1, 2)]
-    first, _ = put(node, "replace", customer=7, day=1)
-    assert put(node, "replace", customer=7, day=2) == (first, True)
+    busy = [enqueue_one(node, "replace", customer=day, day=day)[0] for day in (1, 2)]
+    first, _ = enqueue_one(node, "replace", customer=7, day=1)
+    assert enqueue_one(node, "replace", customer=7, day=2) == (first, True)
     node.finished(busy[0])
     assert first not in node.runs
     node.finished(busy[1])
     assert params_of(node, first) == params(customer=7, day=2)
-    third, _ = put(node, "replace", customer=3, day=1)
+    third, _ = enqueue_one(node, "replace", customer=3, day=1)
     assert third in node.runs
 
 
 def test_blocked_follow_up_holds_no_permit() -> None:
     node = Node(replace(AGAIN, limits=(LimitSpec("all", 2),)), capacity=10)
-    first, _ = put(node, "again", customer=7)
-    second, _ = put(node, "again", customer=7)
-    other, _ = put(node, "again", customer=8)
-    last, _ = put(node, "again", customer=9)
+    first, _ = enqueue_one(node, "again", customer=7)
+    second, _ = enqueue_one(node, "again", customer=7)
+    other, _ = enqueue_one(node, "again", customer=8)
+    last, _ = enqueue_one(node, "again", customer=9)
     assert node.runs.keys() == {first, other}
     node.finished(first)
     assert len(node.runs) == 3
@@ -361,11 +361,11 @@ def test_blocked_follow_up_holds_no_permit() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def enqueue(peer: Peer, task: str, **given: object) -> int:
-    return peer.ask(Enqueue(task, [(peer.cluster.new_id(), params(**given))]))
+def enqueue(peer: Peer, task: str, **arguments: object) -> int:
+    return peer.ask(Enqueue(task, [(peer.cluster.new_id(), params(**arguments))]))
 
 
-def became(peer: Peer, ref: int) -> JobId:
+def resulting_job(peer: Peer, ref: int) -> JobId:
     """Wait for the answer to an enqueue, and return the id of the resulting job."""
     peer.cluster.until(lambda: ref in peer.replies)
     answer = peer.replies[ref]
@@ -374,15 +374,15 @@ def became(peer: Peer, ref: int) -> JobId:
 
 
 def owner_of(cluster: Cluster) -> Peer:
-    (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
+    (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
     return owner
 
 
 def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
-    cluster = formed("a", "b", "c", works_ms=500, specs=(KEEP, RAISE))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=500, specs=(KEEP, RAISE))
     b, c = cluster.peers["b"], cluster.peers["c"]
     refs = [enqueue(peer, "keep", customer=7) for peer in (b, c)]
-    jobs = {became(b, refs[0]), became(c, refs[1])}
+    jobs = {resulting_job(b, refs[0]), resulting_job(c, refs[1])}
     assert len(jobs) == 1
     assert c.outcomes(jobs) == {"succeeded": 1}
     assert len(cluster.runs_of(jobs)) == 1
@@ -393,27 +393,27 @@ def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
 
 @pytest.mark.parametrize("task", ["keep", "per"])
 def test_deduplication_survives_the_death_of_the_owner(task: str) -> None:
-    cluster = formed("a", "b", "c", works_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
-    first = became(one, enqueue(one, task, customer=7))
+    first = resulting_job(one, enqueue(one, task, customer=7))
     cluster.run(500)
     cluster.kill(owner.name)
-    cluster.until(lambda: one.owns or other.owns)
+    cluster.until(lambda: one.is_owner or other.is_owner)
     cluster.run(1_000)
-    assert became(other, enqueue(other, task, customer=7)) == first
+    assert resulting_job(other, enqueue(other, task, customer=7)) == first
 
 
 def test_deduplication_survives_a_handoff() -> None:
-    cluster = formed("a", "b", "c", specs=(PER,))
+    cluster = form_cluster("a", "b", "c", specs=(PER,))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
-    first = became(one, enqueue(one, "per", customer=7))
+    first = resulting_job(one, enqueue(one, "per", customer=7))
     cluster.run(500)
-    assert isinstance(owner.hear(Leave(10_000)), LeaveResult)
-    cluster.until(lambda: one.owns or other.owns)
+    assert isinstance(owner.ask_and_wait(Leave(10_000)), LeaveResult)
+    cluster.until(lambda: one.is_owner or other.is_owner)
     cluster.run(1_000)
-    assert became(other, enqueue(other, "per", customer=7)) == first
+    assert resulting_job(other, enqueue(other, "per", customer=7)) == first
 
 
 @pytest.mark.parametrize("task", ["keep", "per"])
@@ -421,14 +421,14 @@ def test_deduplication_survives_a_handoff() -> None:
 def test_deduplication_survives_a_restart(task: str, later_ms: int) -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
-    node.works_ms = None if task == "keep" else 5
+    node.run_duration_ms = None if task == "keep" else 5
     node.define(KEEP, PER)
-    first = became(node, enqueue(node, task, customer=7))
+    first = resulting_job(node, enqueue(node, task, customer=7))
     cluster.run(later_ms)
     cluster.kill("a")
     again = cluster.restart("a")
     again.define(KEEP, PER)
-    assert became(again, enqueue(again, task, customer=7)) == first
+    assert resulting_job(again, enqueue(again, task, customer=7)) == first
 
 
 def last_params(cluster: Cluster, job: JobId) -> bytes:
@@ -437,32 +437,32 @@ def last_params(cluster: Cluster, job: JobId) -> bytes:
 
 
 def test_replacement_is_replicated() -> None:
-    cluster = formed("a", "b", "c", specs=(REPLACE,))
+    cluster = form_cluster("a", "b", "c", specs=(REPLACE,))
     owner = owner_of(cluster)
     one, _ = (peer for peer in cluster.peers.values() if peer is not owner)
     call = Enqueue("replace", [(cluster.new_id(), params(customer=7, text="a"))], delay_ms=30_000)
-    first = became(one, one.ask(call))
+    first = resulting_job(one, one.ask(call))
     call = Enqueue("replace", [(cluster.new_id(), params(customer=7, text="b"))], delay_ms=15_000)
-    assert became(one, one.ask(call)) == first
+    assert resulting_job(one, one.ask(call)) == first
     cluster.kill(owner.name)
     cluster.until(lambda: bool(cluster.runs_of([first])), 25_000)
     assert last_params(cluster, first) == params(customer=7, text="b")
 
 
 def test_follow_up_still_waits_after_the_owner_dies() -> None:
-    cluster = formed("a", "b", "c", works_ms=20_000, specs=(AGAIN,))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
     owner.do(lambda now_ms: owner.engine.set_capacity(0, now_ms))  # Make the job run on another member.
     cluster.run(1_000)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
-    first = became(one, enqueue(one, "again", customer=7, number=0))
+    first = resulting_job(one, enqueue(one, "again", customer=7, number=0))
     cluster.until(lambda: bool(cluster.runs_of([first])))
-    second = became(other, enqueue(other, "again", customer=7, number=1))
+    second = resulting_job(other, enqueue(other, "again", customer=7, number=1))
     assert second != first
     cluster.kill(owner.name)
-    cluster.until(lambda: one.owns or other.owns)
+    cluster.until(lambda: one.is_owner or other.is_owner)
     cluster.run(2_000)
-    assert became(one, enqueue(one, "again", customer=7, number=2)) == second
+    assert resulting_job(one, enqueue(one, "again", customer=7, number=2)) == second
     assert cluster.runs_of([second]) == []
     assert one.outcomes([first, second], 60_000) == {"succeeded": 2}
     (before,), (after,) = cluster.runs_of([first]), cluster.runs_of([second])
@@ -473,26 +473,28 @@ def test_follow_up_still_waits_after_the_owner_dies() -> None:
 def test_follow_up_arguments_and_order_survive_a_restart() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
-    node.works_ms = 600_000
+    node.run_duration_ms = 600_000
     node.define(AGAIN)
-    first = became(node, enqueue(node, "again", customer=7, number=0))
-    second = became(node, enqueue(node, "again", customer=7, number=1))
-    assert became(node, enqueue(node, "again", customer=7, number=2)) == second
+    first = resulting_job(node, enqueue(node, "again", customer=7, number=0))
+    second = resulting_job(node, enqueue(node, "again", customer=7, number=1))
+    assert resulting_job(node, enqueue(node, "again", customer=7, number=2)) == second
     cluster.run(100)
     cluster.kill("a")
     again = cluster.restart("a")
-    again.works_ms = 500
+    again.run_duration_ms = 500
     again.define(AGAIN)
     assert again.outcomes([first, second]) == {"succeeded": 2}
     runs = cluster.runs_of([first, second])[1:]
-    assert [it.run.job for it in runs] == [first, second]
+    assert [item.run.job for item in runs] == [first, second]
     assert runs[1].at_ms >= runs[0].at_ms + 500
     assert last_params(cluster, second) == params(customer=7, number=2)
 
 
-def entries_said(cluster: Cluster) -> set[type[object]]:
+def sent_entry_types(cluster: Cluster) -> set[type[object]]:
     """Return the types of the entries that were sent to backups."""
-    return {type(entry) for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries) for entry in it.entries}
+    return {
+        type(entry) for item in cluster.sent(AppendEntries) if isinstance(item, AppendEntries) for entry in item.entries
+    }
 
 
 @pytest.mark.parametrize(("protocol", "count"), [(0, 2), (1, 1)])
@@ -500,8 +502,8 @@ def test_backup_of_version_0_1_receives_no_replaced_entry(
     monkeypatch: pytest.MonkeyPatch, protocol: int, count: int
 ) -> None:
     monkeypatch.setattr(membership, "PROTOCOL", protocol)  # The level that the heartbeats advertise.
-    cluster = formed("a", "b", specs=(REPLACE,))
+    cluster = form_cluster("a", "b", specs=(REPLACE,))
     owner = owner_of(cluster)
     calls = [Enqueue("replace", [(cluster.new_id(), params(customer=7))], delay_ms=5_000) for _ in range(2)]
-    assert len({became(owner, owner.ask(call)) for call in calls}) == count
-    assert (Replaced in entries_said(cluster)) is (count == 1)
+    assert len({resulting_job(owner, owner.ask(call)) for call in calls}) == count
+    assert (Replaced in sent_entry_types(cluster)) is (count == 1)

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.schema.requests import Accepted, Enqueue, Leave
 from zhero.core.schema.values import TaskSpec, UniqueRule
@@ -20,11 +20,11 @@ TASKS = tuple(
     TaskSpec(then, result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), then))
     for then in ("keep", "replace", "again")
 )
-WORKS_MS = 200
+RUN_DURATION_MS = 200
 
 
 @dataclass
-class Asked:
+class EnqueueCall:
     """One enqueue call. `number` increases from call to call."""
 
     task: str
@@ -38,17 +38,17 @@ def live(cluster: Cluster) -> list[Peer]:
     return [peer for peer in cluster.peers.values() if peer.running]
 
 
-def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
+def run_scenario(rng: Random) -> tuple[Cluster, list[EnqueueCall], dict[str, int]]:
     """Run a random scenario. Return the idle cluster, the enqueue calls, and the time at which each member stopped."""
-    cluster = formed("a", "b", "c", works_ms=WORKS_MS, specs=TASKS)
-    asked: list[Asked] = []
-    over: dict[str, int] = {}
+    cluster = form_cluster("a", "b", "c", run_duration_ms=RUN_DURATION_MS, specs=TASKS)
+    calls: list[EnqueueCall] = []
+    stopped_at_ms: dict[str, int] = {}
     for number in range(150):
         peer = rng.choice(live(cluster))
         task, customer = rng.choice(TASKS).name, rng.randint(1, 2)
         params = encode({"customer": customer, "number": number}, "params")
         call = Enqueue(task, [(cluster.new_id(), params)], delay_ms=rng.choice((0, 0, 100, 1_000)))
-        asked.append(Asked(task, customer, number, peer, peer.ask(call)))
+        calls.append(EnqueueCall(task, customer, number, peer, peer.ask(call)))
         cluster.run(rng.choice((5, 20, 300)))  # Make sure that the owner receives the calls in this order.
         if number % 50 == 25:
             gone = rng.choice(live(cluster))
@@ -58,40 +58,46 @@ def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
                 ref = gone.ask(Leave(5_000))
                 cluster.until(lambda gone=gone, ref=ref: ref in gone.replies)
                 gone.running = False
-            over[gone.name] = cluster.now_ms
+            stopped_at_ms[gone.name] = cluster.now_ms
         if number % 50 == 45:
             cluster.run(20_000)  # Let the replicas get in sync again.
             new = cluster.start(f"new-{number}", *[other.name for other in live(cluster)])
-            new.works_ms = WORKS_MS
+            new.run_duration_ms = RUN_DURATION_MS
             new.define(T, ONCE, ALL, *TASKS)
             cluster.run(5_000)
     cluster.run(60_000)
-    return cluster, asked, over
+    return cluster, calls, stopped_at_ms
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_newest_arguments_run_and_follow_ups_never_overlap(seed: int) -> None:
-    cluster, asked, over = tell_story(Random(seed))
-    runs = [(it, decode(it.run.params)) for it in cluster.begun if it.run.header.task in {spec.name for spec in TASKS}]
-    accepted = [(it, answer) for it in asked if isinstance(answer := it.peer.replies.get(it.ref), Accepted)]
+    cluster, calls, stopped_at_ms = run_scenario(Random(seed))
+    runs = [
+        (item, decode(item.run.params))
+        for item in cluster.started_runs
+        if item.run.header.task in {spec.name for spec in TASKS}
+    ]
+    accepted = [(item, answer) for item in calls if isinstance(answer := item.peer.replies.get(item.ref), Accepted)]
     assert len(accepted) > 140
-    for it, answer in accepted:
+    for item, answer in accepted:
         (job,) = answer.jobs
-        assert cluster.runs_of([job]), it
-        same = [
-            given["number"] for run, given in runs if (run.run.header.task, given["customer"]) == (it.task, it.customer)
+        assert cluster.runs_of([job]), item
+        run_numbers = [
+            given["number"]
+            for run, given in runs
+            if (run.run.header.task, given["customer"]) == (item.task, item.customer)
         ]
-        assert it.task == "keep" or max(same) >= it.number, it
+        assert item.task == "keep" or max(run_numbers) >= item.number, item
     for peer in live(cluster):
         assert all(len(log.shard) == 0 for log in peer.engine.shards)
     assert len({job for _, answer in accepted for job in answer.jobs}) < len(accepted) * 0.9
     for customer in (1, 2):
-        turns = [
-            it
-            for it in cluster.begun
-            if it.run.header.task == "again" and decode(it.run.params)["customer"] == customer
+        follow_up_runs = [
+            item
+            for item in cluster.started_runs
+            if item.run.header.task == "again" and decode(item.run.params)["customer"] == customer
         ]
-        assert len(turns) > 10
-        for one, other in pairwise(turns):
-            ended_ms = min(one.at_ms + WORKS_MS, over.get(one.peer, 1 << 62))
+        assert len(follow_up_runs) > 10
+        for one, other in pairwise(follow_up_runs):
+            ended_ms = min(one.at_ms + RUN_DURATION_MS, stopped_at_ms.get(one.peer, 1 << 62))
             assert other.at_ms >= ended_ms, (one, other)

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import T, formed
+from tests.unit.cluster import T, form_cluster
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
 from zhero.core.membership.membership import Membership
@@ -20,62 +20,62 @@ from zhero.core.schema.values import NO_PARAMS, TaskSpec
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])
 def test_burst_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=works_ms)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     jobs = cluster.peers["a"].put("t", 300)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300, 60_000)
-    shares = cluster.shares(jobs)
+    shares = cluster.runs_by_peer(jobs)
     assert all(0.25 * 300 <= shares[name] <= 0.42 * 300 for name in "abc"), shares
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_run_longer_than_every_timeout_is_not_repeated() -> None:
-    spans = (*asdict(PROFILES["lan"]).values(), Limits().accept_timeout_ms, STUCK_AFTER_MS)
-    cluster = formed("a", "b", works_ms=2 * max(spans), slots=2)
+    timeouts = (*asdict(PROFILES["lan"]).values(), Limits().accept_timeout_ms, STUCK_AFTER_MS)
+    cluster = form_cluster("a", "b", run_duration_ms=2 * max(timeouts), slots=2)
     jobs = cluster.peers["a"].put("t", 4)
     cluster.run(100)
-    assert cluster.shares(jobs) == {"a": 2, "b": 2}
-    assert cluster.peers["a"].outcomes(jobs, 3 * max(spans)) == {"succeeded": 4}
-    assert not cluster.repeats(jobs)
+    assert cluster.runs_by_peer(jobs) == {"a": 2, "b": 2}
+    assert cluster.peers["a"].outcomes(jobs, 3 * max(timeouts)) == {"succeeded": 4}
+    assert not cluster.repeated_jobs(jobs)
 
 
-@pytest.mark.parametrize("home", ["a", "b", "c"])
+@pytest.mark.parametrize("primary", ["a", "b", "c"])
 @pytest.mark.parametrize("works_ms", [3, 100])
-def test_load_is_proportional_to_slots(home: str, works_ms: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=works_ms)
+def test_load_is_proportional_to_slots(primary: str, works_ms: int) -> None:
+    cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     for name, slots in (("a", 1), ("b", 2), ("c", 4)):
         peer = cluster.peers[name]
         peer.do(partial(peer.engine.set_capacity, slots))
     cluster.run(1_000)
-    jobs = cluster.peers[home].put("t", 350)
+    jobs = cluster.peers[primary].put("t", 350)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 350, 60_000)
-    shares = cluster.shares(jobs)
+    shares = cluster.runs_by_peer(jobs)
     assert 30 <= shares["a"] <= 75, shares
     assert 70 <= shares["b"] <= 130, shares
     assert 160 <= shares["c"] <= 250, shares
 
 
 def test_node_without_slots_assigns_all_jobs_to_others() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     jobs = a.put("t", 50)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 50)
-    assert set(cluster.shares(jobs)) == {"b", "c"}
+    assert set(cluster.runs_by_peer(jobs)) == {"b", "c"}
 
 
 def test_worker_gets_only_tasks_that_it_defines() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     b = cluster.peers["b"]
     b.define(T, TaskSpec("rare"))
     cluster.run(1_000)
     jobs = cluster.peers["a"].put("rare", 20)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 20)
-    assert set(cluster.shares(jobs)) == {"b"}
+    assert set(cluster.runs_by_peer(jobs)) == {"b"}
 
 
 def test_worker_never_holds_more_jobs_than_slots() -> None:
-    cluster = formed("a", "b", "c", works_ms=50)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=50)
     for peer in cluster.peers.values():
         peer.put("t", 60)
     for _ in range(300):
@@ -84,17 +84,17 @@ def test_worker_never_holds_more_jobs_than_slots() -> None:
 
 
 def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
-    cluster = formed("a", "b", "c", works_ms=200)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=200)
     everything = [job for peer in cluster.peers.values() for job in peer.put("t", 12)]  # each node floods the others
     cluster.until(lambda: len(cluster.runs_of(everything)) == 36)
-    assert cluster.said(ReturnJobs)
-    assert {it.run.attempt for it in cluster.runs_of(everything)} == {1}
+    assert cluster.sent(ReturnJobs)
+    assert {item.run.attempt for item in cluster.runs_of(everything)} == {1}
     assert cluster.peers["a"].outcomes(everything) == {"succeeded": 36}
 
 
-@pytest.mark.parametrize("heir", ["b", "c"])
-def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
-    cluster = formed(*sorted("abc", key=lambda name: (name != "a", name != heir)))
+@pytest.mark.parametrize("successor", ["b", "c"])
+def test_job_returned_during_handoff_uses_no_attempt(successor: str) -> None:
+    cluster = form_cluster(*sorted("abc", key=lambda name: (name != "a", name != successor)))
     a, b, c = (cluster.peers[name] for name in "abc")
     a.do(partial(a.engine.set_capacity, 0))
     c.define()
@@ -102,17 +102,17 @@ def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
     b.do(partial(b.engine.set_capacity, 0))
     (job,) = a.put("t")
     cluster.run(3)
-    assert cluster.said(ReturnJobs)
+    assert cluster.sent(ReturnJobs)
     a.ask(Leave(5_000))  # the returned job arrives while the shard is frozen
     cluster.run(20)
     b.do(partial(b.engine.set_capacity, 4))
     cluster.until(lambda: bool(cluster.runs_of([job])), 2 * CHECK_MS + 1_000)
-    (begun,) = cluster.runs_of([job])
-    assert (begun.peer, begun.run.attempt) == ("b", 1)
+    (started,) = cluster.runs_of([job])
+    assert (started.peer, started.run.attempt) == ("b", 1)
 
 
 def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
-    cluster = formed("a", "b", "c", works_ms=100)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
     b.do(partial(b.engine.set_capacity, 0))  # so that its job must run on another node
     cluster.run(1_000)
@@ -123,117 +123,117 @@ def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
 
 
 def test_floods_from_two_primaries_share_the_slots() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
-    of_a, of_b = cluster.peers["a"].put("t", 600), cluster.peers["b"].put("t", 600)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
+    jobs_of_a, jobs_of_b = cluster.peers["a"].put("t", 600), cluster.peers["b"].put("t", 600)
     cluster.run(1_500)
-    ran = len(cluster.runs_of(of_a)), len(cluster.runs_of(of_b))
+    ran = len(cluster.runs_of(jobs_of_a)), len(cluster.runs_of(jobs_of_b))
     assert 0.3 < ran[0] / sum(ran) < 0.7, ran
     assert sum(ran) > 12 * 1_500 / 22 * 0.7  # and the slots stay busy
 
 
 @pytest.mark.parametrize("works_ms", [1, 40])
 def test_slots_are_not_idle_while_jobs_wait(works_ms: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=works_ms)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     jobs = cluster.peers["a"].put("t", 600)
-    began_ms = cluster.now_ms
+    started_at_ms = cluster.now_ms
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 600, 60_000)
     ideal_ms = 600 / 12 * (works_ms + 1)
-    assert cluster.now_ms - began_ms < 2.5 * ideal_ms + 200
+    assert cluster.now_ms - started_at_ms < 2.5 * ideal_ms + 200
 
 
 def test_new_member_immediately_gets_a_waiting_job() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000, slots=1)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000, slots=1)
     jobs = cluster.peers["b"].put("t", 4)
     cluster.run(3_000)
     assert len(cluster.runs_of(jobs)) == 3
     late = cluster.start("d", "a", slots=1)  # "b" learns of it through "a", well before the next heartbeats
-    late.works_ms = 60_000
+    late.run_duration_ms = 60_000
     late.define(T)
     cluster.run(20)
     assert cluster.runs_of(jobs)[-1].peer == "d"
 
 
 def test_new_member_takes_its_share_of_a_backlog() -> None:
-    cluster = formed("a", "b", works_ms=50)
+    cluster = form_cluster("a", "b", run_duration_ms=50)
     jobs = cluster.peers["a"].put("t", 400)
     cluster.run(300)
     late = cluster.start("c", "a")
-    late.works_ms = 50
+    late.run_duration_ms = 50
     late.define(T)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 400, 30_000)
-    assert cluster.shares(jobs)["c"] > 50
-    assert not cluster.repeats(jobs)
+    assert cluster.runs_by_peer(jobs)["c"] > 50
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_worker_with_blocked_loop_gets_no_jobs() -> None:
-    cluster = formed("a", "b", "c", works_ms=5)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     b = cluster.peers["b"]
-    b.age_from_ms = cluster.now_ms
+    b.blocked_since_ms = cluster.now_ms
     cluster.run(2_000)
     jobs = cluster.peers["a"].put("t", 60)
     cluster.run(3_000)
-    assert cluster.shares(jobs)["b"] == 0
+    assert cluster.runs_by_peer(jobs)["b"] == 0
     assert len(cluster.runs_of(jobs)) == 60
 
 
 def test_idle_cluster_sends_only_heartbeats_after_work() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
         peer.put("t", 100)
     cluster.run(20_000)
-    assert len(cluster.begun) == 300
-    said = len(cluster.frames)
+    assert len(cluster.started_runs) == 300
+    frame_count = len(cluster.frames)
     cluster.run(60_000)
-    assert len(cluster.frames) == said
+    assert len(cluster.frames) == frame_count
 
 
 def test_no_window_updates_while_all_workers_have_capacity() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     before = len(cluster.frames)
     jobs = cluster.peers["a"].put("t", 6)
     cluster.run(1_000)
     assert len(cluster.runs_of(jobs)) == 6
-    assert not cluster.said(WindowUpdate)
-    assert len(cluster.said(AssignJobs)) <= 4
+    assert not cluster.sent(WindowUpdate)
+    assert len(cluster.sent(AssignJobs)) <= 4
     assert len(cluster.frames) - before < 40
 
 
 def test_cancelling_a_job_stops_its_remote_run() -> None:
-    cluster = formed("a", "b", works_ms=60_000)
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 8)
     cluster.run(100)
     assert isinstance(a.answer, Accepted)
-    lent = next(iter(b.executing))
-    assert a.hear(CancelJob(lent)) == ActionResult(True)
-    assert lent not in b.executing
-    assert a.outcomes([lent]) == {"cancelled": 1}
-    counted = a.hear(CountJobs())
+    remote_job = next(iter(b.executing))
+    assert a.ask_and_wait(CancelJob(remote_job)) == ActionResult(True)
+    assert remote_job not in b.executing
+    assert a.outcomes([remote_job]) == {"cancelled": 1}
+    counted = a.ask_and_wait(CountJobs())
     assert isinstance(counted, JobCounts)
     assert counted.queues["processing"] == len(jobs) - 1
 
 
 def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))  # so that its jobs must run on another node
     cluster.run(1_000)
-    said = [len(cluster.frames)]
+    frame_counts = [len(cluster.frames)]
     jobs = [cluster.new_id() for _ in range(100)]
     calls = [Enqueue("t", [(job, NO_PARAMS)]) for job in jobs]
-    a.do_in_one_turn([partial(a.engine.call, 10_000 + n, call, more=True) for n, call in enumerate(calls)])
-    said.append(len(cluster.frames))
-    assert said[1] - said[0] == 1
-    (entries,) = [it for it in cluster.frames[-1].reliable if isinstance(it, AppendEntries)]
+    a.do_batch([partial(a.engine.call, 10_000 + n, call, more=True) for n, call in enumerate(calls)])
+    frame_counts.append(len(cluster.frames))
+    assert frame_counts[1] - frame_counts[0] == 1
+    (entries,) = [item for item in cluster.frames[-1].reliable if isinstance(item, AppendEntries)]
     assert [type(entry) for entry in entries.entries] == [Put, Assigned]  # one merged put, and one assignment
-    (grant,) = cluster.said(AssignJobs)[-1:]
-    assert grant is cluster.frames[-1].reliable[-1]  # the assignment follows the log entries
+    (assignment,) = cluster.sent(AssignJobs)[-1:]
+    assert assignment is cluster.frames[-1].reliable[-1]  # the assignment follows the log entries
     cluster.until(lambda: all(10_000 + n in a.replies for n in range(100)), 10)
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
 def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
-    cluster = formed("a", "b", "c", works_ms=5)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
         peer.do(partial(peer.engine.set_capacity, slots))
@@ -241,50 +241,52 @@ def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
     cluster.frames.clear()
     jobs = cluster.peers["a"].put("once", 20) + cluster.peers["b"].put("once", 20)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 40, 60_000)
-    assert not cluster.repeats(jobs)
-    assert len(cluster.said(WindowUpdate)) <= 40
-    assert len(cluster.said(ReturnJobs)) <= 2  # only before flow control started
+    assert not cluster.repeated_jobs(jobs)
+    assert len(cluster.sent(WindowUpdate)) <= 40
+    assert len(cluster.sent(ReturnJobs)) <= 2  # only before flow control started
 
 
-@pytest.mark.parametrize("doubts", [False, True])
-@pytest.mark.parametrize("executor", ["a", "b"])
-def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatch, executor: str, doubts: bool) -> None:
-    cluster = formed("a", "b", works_ms=5, slots=0, disks=True)
-    home, runs_it = cluster.peers["a"], cluster.peers[executor]
-    (job,) = home.put("once")
-    cluster.until(lambda: isinstance(home.answer, Accepted))
+@pytest.mark.parametrize("is_unconfirmed", [False, True])
+@pytest.mark.parametrize("worker", ["a", "b"])
+def test_unsent_assignment_is_not_checked_as_lost(
+    monkeypatch: pytest.MonkeyPatch, worker: str, is_unconfirmed: bool
+) -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=5, slots=0, disks=True)
+    primary, worker_peer = cluster.peers["a"], cluster.peers[worker]
+    (job,) = primary.put("once")
+    cluster.until(lambda: isinstance(primary.answer, Accepted))
     unwritten: list[Persist] = []
     with monkeypatch.context() as disk:
-        disk.setattr(home, "_persist", unwritten.append)
-        runs_it.do(partial(runs_it.engine.set_capacity, 4))
+        disk.setattr(primary, "_persist", unwritten.append)
+        worker_peer.do(partial(worker_peer.engine.set_capacity, 4))
         cluster.run(3 * CHECK_MS)
     assert unwritten
     with monkeypatch.context() as view:
-        if doubts:
-            view.setattr(Membership, "is_unconfirmed", property(lambda it: it is home.engine._membership))
-            home.engine._pending_work.cluster = True  # as a real process pause would do
-            home.do(home.engine.tick)
+        if is_unconfirmed:
+            view.setattr(Membership, "is_unconfirmed", property(lambda item: item is primary.engine._membership))
+            primary.engine._pending_work.cluster = True  # as a real process pause would do
+            primary.do(primary.engine.tick)
         for persist in unwritten:
-            home._persist(persist)
-        if doubts:
+            primary._persist(persist)
+        if is_unconfirmed:
             cluster.run(3 * CHECK_MS)
             assert not cluster.runs_of([job])
-    home.do(home.engine.tick)
+    primary.do(primary.engine.tick)
     cluster.run(3 * CHECK_MS)
-    (begun,) = cluster.runs_of([job])
-    assert (begun.peer, begun.run.attempt) == (executor, 1)
-    assert home.outcomes([job]) == {"succeeded": 1}
-    assert not cluster.said(CheckAssignments)
+    (started,) = cluster.runs_of([job])
+    assert (started.peer, started.run.attempt) == (worker, 1)
+    assert primary.outcomes([job]) == {"succeeded": 1}
+    assert not cluster.sent(CheckAssignments)
 
 
 def test_assignments_from_a_fenced_shard_are_returned() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._assignments.answer_recovery_query(c.life, 1, shard_id, None, has_replica=False)  # pyright: ignore[reportPrivateUsage]
+    b.engine._assignments.answer_recovery_query(c.incarnation, 1, shard_id, None, has_replica=False)  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
-    assert cluster.said(ReturnJobs)
-    assert cluster.shares(jobs) == {"c": 20}
+    assert cluster.sent(ReturnJobs)
+    assert cluster.runs_by_peer(jobs) == {"c": 20}

@@ -36,19 +36,19 @@ FIRST = (START_MS // MINUTE_MS + 1) * MINUTE_MS
 """The first full minute of each test."""
 
 
-def grid(cron: str, instant: int) -> int | None:
+def fake_cron(cron: str, time_ms: int) -> int | None:
     """Return the next multiple of the number with which the fake cron expression begins."""
     period_ms = int(cron.split()[0])
-    return (instant // period_ms + 1) * period_ms
+    return (time_ms // period_ms + 1) * period_ms
 
 
-def node_with(*specs: TaskSpec, calendar: Callable[[str, int], int | None] = grid) -> Node:
+def node_with(*specs: TaskSpec, calendar: Callable[[str, int], int | None] = fake_cron) -> Node:
     return Node(*specs, capacity=10, start_ms=START_MS, calendar=calendar)
 
 
-def go_to(node: Node, instant: int) -> None:
+def advance_to(node: Node, time_ms: int) -> None:
     """Advance the clock to when the occurrence for the given cron time is due."""
-    node.tick(instant + CLOCK_MARGIN_MS - node.now_ms)
+    node.tick(time_ms + CLOCK_MARGIN_MS - node.now_ms)
 
 
 def next_run(node: Node) -> Run:
@@ -61,18 +61,18 @@ def next_run(node: Node) -> Run:
 
 def test_each_cron_time_has_one_occurrence_numbered_by_that_time() -> None:
     node = node_with(REPORT)
-    for instant in (FIRST, FIRST + MINUTE_MS, FIRST + 2 * MINUTE_MS):
-        node.tick(instant - 1 - node.now_ms)
+    for time_ms in (FIRST, FIRST + MINUTE_MS, FIRST + 2 * MINUTE_MS):
+        node.tick(time_ms - 1 - node.now_ms)
         assert node.starts == []
-        go_to(node, instant)
+        advance_to(node, time_ms)
         (run,) = node.starts
-        assert (run.job, run.number) == (occurrence_id("report", instant), instant)
+        assert (run.job, run.number) == (occurrence_id("report", time_ms), time_ms)
         node.finished(run.job)
 
 
 def test_only_the_latest_missed_cron_time_runs() -> None:
     node = node_with(REPORT)
-    go_to(node, FIRST + 1000 * MINUTE_MS + 20_000)
+    advance_to(node, FIRST + 1000 * MINUTE_MS + 20_000)
     (run,) = node.starts
     assert run.number == FIRST + 1000 * MINUTE_MS
     node.finished(run.job)
@@ -85,7 +85,7 @@ def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> 
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
-    assert [it.scheduled_at_ms for it in node.events if isinstance(it, OccurrenceSkipped)] == [FIRST] * (not runs)
+    assert [item.scheduled_at_ms for item in node.events if isinstance(item, OccurrenceSkipped)] == [FIRST] * (not runs)
     for run in node.starts:
         node.finished(run.job)
     assert next_run(node).number == FIRST + MINUTE_MS
@@ -93,22 +93,22 @@ def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> 
 
 def test_cron_times_during_the_previous_run_are_skipped() -> None:
     node = node_with(REPORT)
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     (run,) = node.starts
     node.started(run.job)
     node.tick(3 * MINUTE_MS)
     assert node.starts == []
     node.finished(run.job)
     assert node.starts == []
-    (left_out,) = (it for it in node.events if isinstance(it, OccurrenceSkipped))
-    assert left_out == OccurrenceSkipped("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
-    go_to(node, FIRST + 4 * MINUTE_MS)
+    (skipped,) = (item for item in node.events if isinstance(item, OccurrenceSkipped))
+    assert skipped == OccurrenceSkipped("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
+    advance_to(node, FIRST + 4 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
 
 
 def test_retry_keeps_its_occurrence_number() -> None:
     node = node_with(REPORT)
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     (run,) = node.starts
     node.finished(run.job, Disposition.RETRY, delay_ms=2 * MINUTE_MS)
     node.tick(2 * MINUTE_MS + 1)
@@ -118,27 +118,27 @@ def test_retry_keeps_its_occurrence_number() -> None:
 
 def test_busy_member_skips_a_cron_broadcast() -> None:
     node = node_with(replace(REPORT, scope="all"))
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     (run,) = node.starts
-    go_to(node, FIRST + MINUTE_MS)
+    advance_to(node, FIRST + MINUTE_MS)
     assert node.starts == []
     node.finished(run.job)
-    go_to(node, FIRST + 2 * MINUTE_MS)
+    advance_to(node, FIRST + 2 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 2 * MINUTE_MS]
 
 
 def test_jitter_is_bounded_and_deterministic() -> None:
-    lates: list[list[int]] = []
+    delays: list[list[int]] = []
     for _ in range(2):
         node = node_with(replace(REPORT, jitter_ms=30_000))
-        lates.append([])
+        delays.append([])
         for _ in range(10):
             run = next_run(node)
-            lates[-1].append(node.now_ms - run.number - CLOCK_MARGIN_MS)
+            delays[-1].append(node.now_ms - run.number - CLOCK_MARGIN_MS)
             node.finished(run.job)
-    assert lates[0] == lates[1]
-    assert len(set(lates[0])) == 10
-    assert all(0 <= late <= 30_000 for late in lates[0])
+    assert delays[0] == delays[1]
+    assert len(set(delays[0])) == 10
+    assert all(0 <= delay_ms <= 30_000 for delay_ms in delays[0])
 
 
 def test_schedule_keeps_running_with_jitter_longer_than_period() -> None:
@@ -155,7 +155,7 @@ def test_schedule_keeps_running_with_jitter_longer_than_period() -> None:
 
 def test_changed_expression_applies_only_to_future_times() -> None:
     node = node_with(replace(REPORT, cron=f"{HOUR_MS} UTC"))
-    go_to(node, (START_MS // HOUR_MS + 1) * HOUR_MS)
+    advance_to(node, (START_MS // HOUR_MS + 1) * HOUR_MS)
     node.finished(node.starts[0].job)
     node.tick(10 * MINUTE_MS)
     node.define(replace(REPORT, cron=f"{7 * MINUTE_MS} UTC"))  # one of its times was in the last ten minutes
@@ -187,13 +187,13 @@ def test_cron_follows_the_wall_clock_not_the_engine_clock() -> None:
     node.set_wall_clock_offset(30_000)
     node.tick(FIRST - 30_000 - 1 - node.now_ms)
     assert node.starts == []
-    go_to(node, FIRST - 30_000)
+    advance_to(node, FIRST - 30_000)
     assert [run.number for run in node.starts] == [FIRST]
 
 
 def test_small_clock_rollback_repeats_no_occurrence() -> None:
     node = node_with(REPORT)
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     node.finished(node.starts[0].job)
     node.set_wall_clock_offset(-10 * MINUTE_MS)
     node.tick(10 * MINUTE_MS)
@@ -210,7 +210,7 @@ def test_schedule_resumes_after_clock_was_far_ahead() -> None:
     assert run.number > FIRST + CLOCK_ROLLBACK_MAX_MS
     node.finished(run.job)
     node.set_wall_clock_offset(0)
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     assert [run.number for run in node.starts] == [FIRST]
 
 
@@ -221,9 +221,9 @@ def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
     waiter = node.last_ref
     assert node.ask(CancelJob(job)) == ActionResult(True)
     assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
-    go_to(node, FIRST)
+    advance_to(node, FIRST)
     assert node.starts == []
-    go_to(node, FIRST + MINUTE_MS)
+    advance_to(node, FIRST + MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
@@ -239,7 +239,7 @@ def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None
 def test_restarted_cron_schedule_continues_with_next_time() -> None:
     node = node_with(REPORT)
     assert node.ask(StopTask("report")) == ActionResult(True)
-    go_to(node, FIRST + 10 * MINUTE_MS)
+    advance_to(node, FIRST + 10 * MINUTE_MS)
     assert node.starts == []
     assert node.ask(StartTask("report")) == ActionResult(True)
     assert node.starts == []
@@ -247,7 +247,7 @@ def test_restarted_cron_schedule_continues_with_next_time() -> None:
     assert node.ask(StopTask("report")) == ActionResult(True)
     answer = node.ask(Enqueue("report", [(node.new_id(), NO_PARAMS)], delay_ms=5 * MINUTE_MS))
     assert answer == Accepted([occurrence_id("report", FIRST + 16 * MINUTE_MS)])
-    go_to(node, FIRST + 16 * MINUTE_MS)
+    advance_to(node, FIRST + 16 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 16 * MINUTE_MS]
 
 
@@ -257,15 +257,19 @@ def test_event_and_status_show_the_next_cron_time() -> None:
     assert node.events == [TaskScheduled("report", FIRST + CLOCK_MARGIN_MS - START_MS - 1, REPORT.cron, FIRST)]
     status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
-    (plan,) = status.schedules
-    assert (plan.cron, plan.next_at_ms, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + CLOCK_MARGIN_MS - START_MS - 1)
+    (schedule,) = status.schedules
+    assert (schedule.cron, schedule.next_at_ms, schedule.due_in_ms) == (
+        REPORT.cron,
+        FIRST,
+        FIRST + CLOCK_MARGIN_MS - START_MS - 1,
+    )
 
 
 def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
-    def lacks(cron: str, instant: int) -> int | None:
+    def failing_cron(cron: str, time_ms: int) -> int | None:
         raise TaskInvalid("install it")
 
-    node = node_with(calendar=lacks)
+    node = node_with(calendar=failing_cron)
     node.define(REPORT)
     assert node.events == [TaskUnscheduled("report", "install it")]
     node.tick(HOUR_MS)
@@ -273,8 +277,8 @@ def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
 
 
 def test_exhausted_cron_expression_creates_no_more_occurrences() -> None:
-    node = node_with(REPORT, calendar=lambda cron, instant: FIRST if instant < FIRST else None)
-    go_to(node, FIRST)
+    node = node_with(REPORT, calendar=lambda cron, time_ms: FIRST if time_ms < FIRST else None)
+    advance_to(node, FIRST)
     node.finished(node.starts[0].job)
     node.tick(HOUR_MS)
     assert node.starts == []
@@ -285,64 +289,66 @@ def test_exhausted_cron_expression_creates_no_more_occurrences() -> None:
 
 def test_missed_occurrence_runs_although_a_new_node_recreated_the_schedule() -> None:
     cluster = Cluster()
-    cluster.now_ms, cluster.calendar = START_MS, grid
+    cluster.now_ms, cluster.calendar = START_MS, fake_cron
     with_journal = cluster.start("a", has_disk=True)
-    with_journal.works_ms = 5
+    with_journal.run_duration_ms = 5
     with_journal.define(REPORT)
     cluster.run(FIRST + 2 * MINUTE_MS + 1_000 - cluster.now_ms)
     cluster.kill("a")
     cluster.run(MINUTE_MS)  # the third minute is missed
     early = cluster.start("b", "a")
-    early.works_ms = 5
+    early.run_duration_ms = 5
     early.define(REPORT)
-    cluster.until(lambda: early.owns, 30_000)
-    again = cluster.restart("a", "b")
-    again.works_ms = 5
-    again.define(REPORT)
+    cluster.until(lambda: early.is_owner, 30_000)
+    restarted = cluster.restart("a", "b")
+    restarted.run_duration_ms = 5
+    restarted.define(REPORT)
     cluster.run(MINUTE_MS)
-    numbers = [it.run.number for it in cluster.begun]
+    numbers = [item.run.number for item in cluster.started_runs]
     assert numbers == [FIRST + minute * MINUTE_MS for minute in range(len(numbers))]
     assert len(numbers) >= 4
 
 
-def formed_by_day(*names: str) -> Cluster:
+def cron_cluster(*names: str) -> Cluster:
     """Form a cluster whose members define the cron task, shortly before the first full minute."""
     cluster = Cluster()
-    cluster.now_ms, cluster.calendar = START_MS, grid
+    cluster.now_ms, cluster.calendar = START_MS, fake_cron
     for name in names:
         peer = cluster.start(name, *(other for other in names if other != name))
-        peer.works_ms = 5
+        peer.run_duration_ms = 5
         peer.define(REPORT)
     cluster.run(8_000)
-    assert sum(peer.owns for peer in cluster.peers.values()) == 1
+    assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
     return cluster
 
 
 def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
-    cluster = formed_by_day("a", "b", "c", "d")
-    for one in "ab":
+    cluster = cron_cluster("a", "b", "c", "d")
+    for first in "ab":
         for other in "cd":
-            cluster.cut(one, other)
+            cluster.cut(first, other)
     cluster.run(FIRST + MINUTE_MS + 1_000 - cluster.now_ms)
-    assert sum(peer.owns for peer in cluster.peers.values()) == 2
-    last = [it.run for it in cluster.begun if it.run.number == FIRST + MINUTE_MS]
+    assert sum(peer.is_owner for peer in cluster.peers.values()) == 2
+    last = [item.run for item in cluster.started_runs if item.run.number == FIRST + MINUTE_MS]
     assert len(last) == 2
     assert {run.job for run in last} == {occurrence_id("report", FIRST + MINUTE_MS)}
     cluster.heal()
     cluster.run(40_000)
-    assert sum(peer.owns for peer in cluster.peers.values()) == 1
-    cluster.begun.clear()
+    assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
+    cluster.started_runs.clear()
     cluster.run(3 * MINUTE_MS)
-    assert [it.run.number for it in cluster.begun] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
+    assert [item.run.number for item in cluster.started_runs] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
 def test_no_cron_time_is_missed_when_owners_die() -> None:
-    cluster = formed_by_day("a", "b", "c", "d")
+    cluster = cron_cluster("a", "b", "c", "d")
     for minute in range(3):
         at_ms = FIRST + minute * MINUTE_MS + CLOCK_MARGIN_MS
         # while the occurrence is created, while it runs, and after
         cluster.run(at_ms + (1, 4, 20)[minute] - cluster.now_ms)
-        owner = next(peer for peer in cluster.peers.values() if peer.running and peer.owns)
+        owner = next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
         cluster.kill(owner.name)
     cluster.run(2 * MINUTE_MS)
-    assert sorted({it.run.number for it in cluster.begun}) == [FIRST + minute * MINUTE_MS for minute in range(5)]
+    assert sorted({item.run.number for item in cluster.started_runs}) == [
+        FIRST + minute * MINUTE_MS for minute in range(5)
+    ]

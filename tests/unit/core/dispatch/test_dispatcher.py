@@ -59,18 +59,18 @@ def test_node_without_slots_runs_no_jobs() -> None:
     assert node.queues() == {"global": 2}
 
 
-@pytest.mark.parametrize("at_once", [1, 2, 3, 8])
-def test_delayed_and_immediate_jobs_take_turns(at_once: int) -> None:
+@pytest.mark.parametrize("capacity", [1, 2, 3, 8])
+def test_delayed_and_immediate_jobs_take_turns(capacity: int) -> None:
     node = Node(MAIL, SMS)
     node.enqueue("mail", 24)
     node.enqueue("sms", 24, delay_ms=10)
     node.tick(11)
-    node.capacity(at_once)
-    lent = list(node.starts)
-    while len(lent) < 24:
+    node.capacity(capacity)
+    assigned = list(node.starts)
+    while len(assigned) < 24:
         node.report(*(node.make_report(run.job) for run in node.starts))
-        lent += node.starts
-    shares = [run.header.task for run in lent[:24]].count("sms")
+        assigned += node.starts
+    shares = [run.header.task for run in assigned[:24]].count("sms")
     assert 10 <= shares <= 14
 
 
@@ -79,12 +79,12 @@ def test_flood_does_not_delay_a_job_that_becomes_due() -> None:
     node.enqueue("mail", 500)
     (due,) = node.enqueue("sms", delay_ms=10)
     node.tick(11)
-    claims = 0
+    finished_count = 0
     while due not in node.runs:
         (run,) = node.starts or list(node.runs.values())[-1:]
         node.finished(run.job)
-        claims += 1
-    assert claims <= 3
+        finished_count += 1
+    assert finished_count <= 3
 
 
 def test_run_carries_arguments_attempt_and_tries() -> None:

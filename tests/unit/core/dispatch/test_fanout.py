@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
-from tests.unit.cluster import ALL, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import (
     ActionResult,
@@ -36,7 +36,7 @@ CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)
 
 
-def answered(node: Node, ref: int) -> JobResult:
+def result_for(node: Node, ref: int) -> JobResult:
     answer = node.answers[ref]
     assert isinstance(answer, JobResult)
     return answer
@@ -51,7 +51,7 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verdict", "outcome", "whole"),
+    ("disposition", "outcome", "expected"),
     [
         (Disposition.DONE, SUCCESS, Outcome(Status.SUCCEEDED, ENCODED_NONE)),
         (Disposition.DEAD, FAILURE, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
@@ -60,15 +60,15 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
     ],
 )
 def test_broadcast_finishes_with_last_child_and_lists_members(
-    verdict: Disposition, outcome: Outcome, whole: Outcome
+    disposition: Disposition, outcome: Outcome, expected: Outcome
 ) -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     node.ask(AwaitResult(job))
-    node.finished(child_job_id(job, ME.incarnation.node), verdict, outcome)
-    assert answered(node, node.last_ref) == JobResult(job, whole, [ChildResult(ME, outcome)])
+    node.finished(child_job_id(job, ME.incarnation.node), disposition, outcome)
+    assert result_for(node, node.last_ref) == JobResult(job, expected, [ChildResult(ME, outcome)])
     assert node.queues() == {}
-    assert node.ask(AwaitResult(job)) == JobResult(job, whole, [ChildResult(ME, outcome)])
+    assert node.ask(AwaitResult(job)) == JobResult(job, expected, [ChildResult(ME, outcome)])
 
 
 def test_member_without_slots_is_reported_as_skipped() -> None:
@@ -100,13 +100,13 @@ def test_one_report_can_finish_several_broadcasts() -> None:
 def test_member_busy_with_previous_occurrence_skips_the_next() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
-    (part,) = node.started_jobs
-    for verdict in (Disposition.RETRY, Disposition.DONE):
+    (child,) = node.started_jobs
+    for disposition in (Disposition.RETRY, Disposition.DONE):
         node.tick(1001)
-        assert node.started_jobs in ([], [part])  # only a retry of the same child job may start
-        node.finished(part, verdict, delay_ms=1500)
+        assert node.started_jobs in ([], [child])  # only a retry of the same child job may start
+        node.finished(child, disposition, delay_ms=1500)
         node.tick(1502)
-    assert node.runs[part].attempt == 2
+    assert node.runs[child].attempt == 2
     assert len(node.runs) == 2
 
 
@@ -127,37 +127,37 @@ def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
 def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = child_job_id(job, ME.incarnation.node)
+    child = child_job_id(job, ME.incarnation.node)
     assert node.ask(CancelJob(job)) is None
-    assert node.stops == [part]
-    node.cannot_stop(part)
+    assert node.stops == [child]
+    node.cannot_stop(child)
     assert node.answers == {node.last_ref: ActionResult(False)}
-    node.finished(part)
+    node.finished(child)
     assert node.answers == {}
 
 
 def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = child_job_id(job, ME.incarnation.node)
-    node.finished(part, Disposition.DEAD)
+    child = child_job_id(job, ME.incarnation.node)
+    node.finished(child, Disposition.DEAD)
     before = node.ask(AwaitResult(job))
-    assert node.ask(RetryDeadLetter(part)) == ActionResult(True)
-    node.finished(part)
+    assert node.ask(RetryDeadLetter(child)) == ActionResult(True)
+    node.finished(child)
     assert node.ask(AwaitResult(job)) == before
-    assert node.ask(AwaitResult(part)) == JobResult(part, SUCCESS)
+    assert node.ask(AwaitResult(child)) == JobResult(child, SUCCESS)
 
 
 def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
-    (of_round,) = node.started_jobs
+    (scheduled_child,) = node.started_jobs
     node.define(replace(SWEEP, frequency_ms=0))
     (job,) = node.enqueue("sweep", delay_ms=1)
     node.tick(2)
     # an enqueued broadcast runs although an occurrence is pending
     assert node.started_jobs == [child_job_id(job, ME.incarnation.node)]
-    node.finished(of_round)
+    node.finished(scheduled_child)
     node.define(SWEEP)
     node.tick(1001)
     assert len(node.starts) == 1  # and a pending enqueued broadcast does not block an occurrence
@@ -166,17 +166,17 @@ def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
 def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
-    part = child_job_id(job, ME.incarnation.node)
+    child = child_job_id(job, ME.incarnation.node)
     call = Enqueue("clean", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
-    node.finished(part, Disposition.DEAD)
-    node.ask(RetryDeadLetter(part))
+    node.finished(child, Disposition.DEAD)
+    node.ask(RetryDeadLetter(child))
     node.tick(70_000)  # the keyed id has expired, but the child of the first broadcast is still running
     node.ask(call)
     assert node.starts == []
     skipped = Outcome(Status.SKIPPED)
     assert node.ask(AwaitResult(job)) == JobResult(job, skipped, [ChildResult(ME, skipped)])
-    node.finished(part)
+    node.finished(child)
     assert node.stats()["succeeded"] == 1
 
 
@@ -185,73 +185,75 @@ def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
 
 def statuses(peer: Peer, job: JobId) -> dict[str, Status]:
     """Wait for a broadcast to finish, and return the status of its child jobs by member name."""
-    ended = peer.hear(AwaitResult(job))
+    ended = peer.ask_and_wait(AwaitResult(job))
     assert isinstance(ended, JobResult)
     assert ended.children is not None
-    return {part.member.name: part.outcome.status for part in ended.children}
+    return {child.member.name: child.outcome.status for child in ended.children}
 
 
-def beside_a_blocked_one() -> tuple[Cluster, Peer, Peer]:
+def cluster_with_blocked_member() -> tuple[Cluster, Peer, Peer]:
     """Add "cam" to a cluster while the loop of "bob" is blocked, so that "cam" does not know bob's tasks."""
-    cluster = formed("ann", "bob")
+    cluster = form_cluster("ann", "bob")
     bob = cluster.peers["bob"]
-    bob.age_from_ms = cluster.now_ms
+    bob.blocked_since_ms = cluster.now_ms
     cam = cluster.start("cam", "ann")
-    cam.works_ms = 5
+    cam.run_duration_ms = 5
     cam.define(T, ALL)
-    cluster.until(lambda: len(cam.view) == 3)
+    cluster.until(lambda: len(cam.member_names) == 3)
     cluster.run(3_000)
     return cluster, bob, cam
 
 
 def test_member_runs_child_job_once_its_tasks_are_known() -> None:
-    cluster, bob, cam = beside_a_blocked_one()
+    cluster, bob, cam = cluster_with_blocked_member()
     (job,) = cam.put("all")
     cluster.run(1_000)
-    bob.age_from_ms = None
+    bob.blocked_since_ms = None
     assert statuses(cam, job) == dict.fromkeys(("ann", "bob", "cam"), Status.SUCCEEDED)
 
 
 def test_member_is_skipped_once_known_to_lack_the_task() -> None:
-    cluster, bob, cam = beside_a_blocked_one()
+    cluster, bob, cam = cluster_with_blocked_member()
     bob.define(T)
     (job,) = cam.put("all")
     cluster.run(1_000)
-    bob.age_from_ms = None
+    bob.blocked_since_ms = None
     assert statuses(cam, job) == {"ann": Status.SUCCEEDED, "bob": Status.SKIPPED, "cam": Status.SUCCEEDED}
     assert cam.engine.shards.own.shard.broadcasts == {}
 
 
 @pytest.mark.parametrize(("slots", "status"), [(4, Status.SUCCEEDED), (0, Status.SKIPPED)])
 def test_member_without_first_heartbeat_runs_child_if_it_has_slots(slots: int, status: Status) -> None:
-    cluster = formed("ann", "bob")
+    cluster = form_cluster("ann", "bob")
     cam = cluster.start("cam", "ann", slots=slots)
-    cam.works_ms, cam.next_beat_ms = 5, cluster.now_ms + 500
+    cam.run_duration_ms, cam.next_heartbeat_ms = 5, cluster.now_ms + 500
     cam.define(T, ALL)
     ann = cluster.peers["ann"]
-    cluster.until(lambda: len(ann.view) == 3, within_ms=400)
+    cluster.until(lambda: len(ann.member_names) == 3, within_ms=400)
     (job,) = ann.put("all")
     assert statuses(ann, job) == {"ann": Status.SUCCEEDED, "bob": Status.SUCCEEDED, "cam": status}
 
 
 def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
-    cluster = formed("ann", "bob", works_ms=None, slots=1)
+    cluster = form_cluster("ann", "bob", run_duration_ms=None, slots=1)
     ann, bob = cluster.peers.values()
     first, second = ann.put("all", 2)
     cluster.run(100)
     bob.define(T)
     cluster.run(100)
     (run,) = ann.runs
-    assert run.job == child_job_id(first, ann.life.node)
-    assert list(ann.engine.shards.own.shard.broadcasts[second].finished) == [bob.life]
-    assert bob.life not in ann.engine.shards.own.shard.broadcasts[first].finished  # this child was already assigned
+    assert run.job == child_job_id(first, ann.incarnation.node)
+    assert list(ann.engine.shards.own.shard.broadcasts[second].finished) == [bob.incarnation]
+    assert (
+        bob.incarnation not in ann.engine.shards.own.shard.broadcasts[first].finished
+    )  # this child was already assigned
 
 
 def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = child_job_id(job, ME.incarnation.node)
-    node.finished(part, Disposition.RETRY, delay_ms=100)
+    child = child_job_id(job, ME.incarnation.node)
+    node.finished(child, Disposition.RETRY, delay_ms=100)
     node.define(TaskSpec("mail"))
     assert [info.state for info in node.jobs()] == [JobState.DELAYED]
     node.tick(101)
@@ -262,10 +264,10 @@ def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
 def test_retried_dead_child_waits_for_its_task() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = child_job_id(job, ME.incarnation.node)
-    node.finished(part, Disposition.DEAD)
+    child = child_job_id(job, ME.incarnation.node)
+    node.finished(child, Disposition.DEAD)
     node.define(TaskSpec("mail"))
-    assert node.ask(RetryDeadLetter(part)) == ActionResult(True)
+    assert node.ask(RetryDeadLetter(child)) == ActionResult(True)
     assert [info.state for info in node.jobs()] == [JobState.READY]
     node.define(CLEAN)
-    assert node.started_jobs == [part]  # started by the new definition
+    assert node.started_jobs == [child]  # started by the new definition

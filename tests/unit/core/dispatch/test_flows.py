@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer, formed
+from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION
@@ -43,23 +43,23 @@ def step(number: int, *needs: int, task: str = "t", **fields: Any) -> NewStep:
     return NewStep(task, encode({}, "params"), StepSpec(NO_JOB, number, needs, **fields))
 
 
-def call(cluster: Cluster, *steps: NewStep, **fields: Any) -> tuple[JobId, Enqueue]:
+def enqueue_call(cluster: Cluster, *steps: NewStep, **fields: Any) -> tuple[JobId, Enqueue]:
     flow = cluster.new_id()
     return flow, Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=[*steps], **fields)
 
 
 def owner_of(cluster: Cluster) -> Peer:
-    return next(peer for peer in cluster.peers.values() if peer.running and peer.owns)
+    return next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
 
 
 def result_of(peer: Peer, flow: JobId) -> Outcome:
-    answer = peer.hear(AwaitResult(flow), 120_000)
+    answer = peer.ask_and_wait(AwaitResult(flow), 120_000)
     assert isinstance(answer, JobResult), answer
     return answer.outcome
 
 
 @pytest.mark.parametrize(
-    ("steps", "why"),
+    ("steps", "refusal"),
     [
         ([], Refusal.PARAMS_INVALID),
         ([step(1, task="nobody_has_this")], Refusal.UNKNOWN_TASK),
@@ -76,30 +76,30 @@ def result_of(peer: Peer, flow: JobId) -> Outcome:
         ([step(1)] * 10_001, Refusal.TOO_LARGE),
     ],
 )
-def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], why: Refusal) -> None:
-    cluster = formed("a", specs=(FLOW, TaskSpec("tick", frequency_ms=60_000)))
+def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], refusal: Refusal) -> None:
+    cluster = form_cluster("a", specs=(FLOW, TaskSpec("tick", frequency_ms=60_000)))
     peer = cluster.peers["a"]
-    answer = peer.hear(call(cluster, *steps)[1])
+    answer = peer.ask_and_wait(enqueue_call(cluster, *steps)[1])
     assert isinstance(answer, Refused)
-    assert answer.reason is why
+    assert answer.reason is refusal
     assert not any(log.shard.steps.jobs for log in peer.engine.shards)
 
 
 def test_workflow_larger_than_a_frame_is_accepted_only_on_owner() -> None:
-    cluster = formed("a", "b", specs=(FLOW,))
+    cluster = form_cluster("a", "b", specs=(FLOW,))
     large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), StepSpec(NO_JOB, number)) for number in (1, 2)]
     owner = owner_of(cluster)
     (other,) = [peer for peer in cluster.peers.values() if peer is not owner]
-    answer = other.hear(call(cluster, *large)[1])
+    answer = other.ask_and_wait(enqueue_call(cluster, *large)[1])
     assert isinstance(answer, Refused)
     assert answer.reason is Refusal.TOO_LARGE
-    assert isinstance(owner.hear(call(cluster, *large)[1]), Accepted)
+    assert isinstance(owner.ask_and_wait(enqueue_call(cluster, *large)[1]), Accepted)
 
 
 def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "PROTOCOL", 0)  # the version that heartbeats announce
-    cluster = formed("a", "b", specs=(FLOW,))
-    answer = cluster.peers["a"].hear(call(cluster, step(1))[1])
+    cluster = form_cluster("a", "b", specs=(FLOW,))
+    answer = cluster.peers["a"].ask_and_wait(enqueue_call(cluster, step(1))[1])
     assert isinstance(answer, Refused)
     assert "upgrade it first" in answer.detail
 
@@ -112,16 +112,16 @@ def test_large_mapped_step_continues_after_failover() -> None:
         value: Any = params["x"] + 1 if "x" in params else sum(params["xs"]) if "xs" in params else [*range(count)]
         return Disposition.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
 
-    cluster = formed("a", "b", "c", specs=(FLOW,), slots=20)
+    cluster = form_cluster("a", "b", "c", specs=(FLOW,), slots=20)
     cluster.work = work
     owner = owner_of(cluster)
-    flow, asked = call(
+    flow, request = enqueue_call(
         cluster,
         step(1),
         step(2, 1, given=(StepInput("x", (1,)),), each="x"),
         step(3, 2, given=(StepInput("xs", (2,)),)),
     )
-    assert isinstance(owner.hear(asked), Accepted)
+    assert isinstance(owner.ask_and_wait(request), Accepted)
     delayed = owner.engine.shards.delayed
     assert delayed is not None
     cluster.until(lambda: step_id(flow, 2, 0) in delayed.shard)
@@ -130,28 +130,28 @@ def test_large_mapped_step_continues_after_failover() -> None:
     cluster.run(5_000)
     outcome = result_of(next(peer for peer in cluster.peers.values() if peer.running), flow)
     assert decode(outcome.result) == sum(range(count)) + count
-    first = [it for it in cluster.begun if "xs" not in decode(it.run.params)]
+    first = [item for item in cluster.started_runs if "xs" not in decode(item.run.params)]
     assert len(first) < 1.2 * count
 
 
 def test_doubtful_at_most_once_step_continues_after_manual_retry() -> None:
-    cluster = formed("a", "b", "c", specs=(FLOW,), works_ms=30_000)
+    cluster = form_cluster("a", "b", "c", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)
-    flow, asked = call(cluster, step(1), step(2, 1, task="once"))
-    assert isinstance(owner.hear(asked), Accepted)
+    flow, request = enqueue_call(cluster, step(1), step(2, 1, task="once"))
+    assert isinstance(owner.ask_and_wait(request), Accepted)
     cluster.run(1_000)
     for other in cluster.peers:
         if other != owner.name:
             cluster.cut(owner.name, other)
     others = [peer for peer in cluster.peers.values() if peer is not owner]
-    cluster.until(lambda: any(peer.owns for peer in others), 120_000)
-    heir = next(peer for peer in others if peer.owns)
-    delayed, once = heir.engine.shards.delayed, step_id(flow, 2)
+    cluster.until(lambda: any(peer.is_owner for peer in others), 120_000)
+    successor = next(peer for peer in others if peer.is_owner)
+    delayed, once = successor.engine.shards.delayed, step_id(flow, 2)
     assert delayed is not None
     cluster.until(lambda: delayed.shard.state(once) is JobState.DOUBTFUL, 60_000)
     owner.running = False
-    heir.hear(RetryDeadLetter(once))
-    assert result_of(heir, flow).status is Status.SUCCEEDED
+    successor.ask_and_wait(RetryDeadLetter(once))
+    assert result_of(successor, flow).status is Status.SUCCEEDED
     assert len(cluster.runs_of([once])) == 1
 
 
@@ -160,13 +160,15 @@ def test_cleanup_step_waits_for_the_cleanup_it_depends_on() -> None:
         status = Status.FAILED if run.header.step is not None and run.header.step.number == 1 else Status.SUCCEEDED
         return (Disposition.DEAD if status is Status.FAILED else Disposition.DONE), Outcome(status, b"\xc0")
 
-    cluster = formed("a", specs=(FLOW,))
+    cluster = form_cluster("a", specs=(FLOW,))
     cluster.work = work
     peer = cluster.peers["a"]
-    flow, asked = call(cluster, step(1), step(2, 1), step(3, 2, always=True), step(4, 3, always=True), step(5, 4))
-    assert isinstance(peer.hear(asked), Accepted)
+    flow, request = enqueue_call(
+        cluster, step(1), step(2, 1), step(3, 2, always=True), step(4, 3, always=True), step(5, 4)
+    )
+    assert isinstance(peer.ask_and_wait(request), Accepted)
     assert result_of(peer, flow).status is Status.FAILED
-    ran = [it.run.header.step.number for it in cluster.begun if it.run.header.step is not None]
+    ran = [item.run.header.step.number for item in cluster.started_runs if item.run.header.step is not None]
     assert ran == [1, 3, 4, 5]
 
 
@@ -182,11 +184,11 @@ def test_encoded_results_are_inserted_into_arguments_unchanged() -> None:
     assert decode(VALUES.fill(encode(many, "params"), [("q", encode(1, "q"))])) == {**many, "q": 1}
 
 
-@pytest.mark.parametrize("several", [[1, "two", None], (1, 2), [], {3}])
-def test_collection_is_split_into_elements(several: Any) -> None:
-    elements = VALUES.split(encode(several, "several"))
+@pytest.mark.parametrize("collection", [[1, "two", None], (1, 2), [], {3}])
+def test_collection_is_split_into_elements(collection: Any) -> None:
+    elements = VALUES.split(encode(collection, "several"))
     assert elements is not None
-    assert [decode(element) for element in elements] == list(several)
+    assert [decode(element) for element in elements] == list(collection)
 
 
 @pytest.mark.parametrize("value", ["text", 7, None, {"a": 1}])

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
 from zhero.core.schema.values import (
@@ -33,10 +33,10 @@ from zhero.core.schema.values import (
 
 SPECS = (
     TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000),
-    *[TaskSpec(it, result_ttl_ms=3_600_000) for it in ("add", "list")],
+    *[TaskSpec(item, result_ttl_ms=3_600_000) for item in ("add", "list")],
 )
 WORKS_MS = 100
-TROUBLES_COUNT = 3
+FAULTS_COUNT = 3
 
 
 def work(run: Run) -> tuple[Disposition, Outcome]:
@@ -52,7 +52,7 @@ def work(run: Run) -> tuple[Disposition, Outcome]:
 
 
 @dataclass
-class Graph:
+class RandomFlow:
     """A random workflow and the expected result of each step. None means that the step fails."""
 
     steps: list[NewStep] = field(default_factory=list)
@@ -65,8 +65,8 @@ class Graph:
     def add(self, rng: Random, *, may_fail: bool) -> None:
         number = len(self.steps) + 1
         own = rng.randint(0, 9)
-        numbers = [it for it in range(1, number) if not isinstance(self.values[it - 1], list)]
-        lists = [it for it in range(1, number) if isinstance(self.values[it - 1], list)]
+        numbers = [item for item in range(1, number) if not isinstance(self.values[item - 1], list)]
+        lists = [item for item in range(1, number) if isinstance(self.values[item - 1], list)]
         params: dict[str, Any] = {"own": own}
         if lists and rng.random() < 0.7:
             (source,) = rng.sample(lists, 1)
@@ -74,12 +74,12 @@ class Graph:
             name = "x" if is_each else "xs"
             step = StepSpec(NO_JOB, number, (source,), (StepInput(name, (source,)),), name if is_each else "")
             found = self.values[source - 1]
-            value: Any = [own + it for it in found] if is_each else own + sum(found)
+            value: Any = [own + item for item in found] if is_each else own + sum(found)
             self._put("add", params, step, value)
             return
         needs = tuple(sorted(rng.sample(numbers, min(len(numbers), rng.randint(0, 3)))))
         given = (StepInput("xs", needs, is_list=True),) if needs else ()
-        before = [self.values[it - 1] for it in needs]
+        before = [self.values[item - 1] for item in needs]
         value = None if None in before else own + sum(before)
         if may_fail and rng.random() < 0.1:
             params["fails"], value = True, None
@@ -93,43 +93,43 @@ class Graph:
         self.values.append(value)
 
 
-def graph(rng: Random) -> Graph:
+def random_flow(rng: Random) -> RandomFlow:
     """Return a random workflow of up to 12 steps."""
-    made = Graph()
+    generated = RandomFlow()
     may_fail = rng.random() < 0.3
     for _ in range(rng.randint(1, 12)):
-        made.add(rng, may_fail=may_fail)
-    return made
+        generated.add(rng, may_fail=may_fail)
+    return generated
 
 
 def live(cluster: Cluster) -> list[Peer]:
     return [peer for peer in cluster.peers.values() if peer.running]
 
 
-def begin(cluster: Cluster, name: str, **how: Any) -> None:
+def start_node(cluster: Cluster, name: str, **options: Any) -> None:
     """Start a new node and let it join the cluster."""
-    new = cluster.start(name, *[other.name for other in live(cluster)], **how)
-    new.works_ms = WORKS_MS
+    new = cluster.start(name, *[other.name for other in live(cluster)], **options)
+    new.run_duration_ms = WORKS_MS
     new.define(T, ONCE, ALL, *SPECS)
     cluster.run(5_000)
 
 
-def lose_one(cluster: Cluster, rng: Random) -> None:
+def remove_member(cluster: Cluster, rng: Random) -> None:
     """Kill a random member, or make it leave."""
-    gone = rng.choice(live(cluster))
+    victim = rng.choice(live(cluster))
     if rng.random() < 0.6:
-        cluster.kill(gone.name)
+        cluster.kill(victim.name)
         return
-    ref = gone.ask(Leave(5_000))
-    cluster.until(lambda: ref in gone.replies)
-    gone.running = False
+    ref = victim.ask(Leave(5_000))
+    cluster.until(lambda: ref in victim.replies)
+    victim.running = False
 
 
-def split_off(cluster: Cluster, rng: Random) -> None:
+def partition_member(cluster: Cluster, rng: Random) -> None:
     """Isolate a random member for a while. Both sides of the partition keep working."""
-    alone, *others = rng.sample(live(cluster), len(live(cluster)))
+    isolated, *others = rng.sample(live(cluster), len(live(cluster)))
     for other in others:
-        cluster.cut(alone.name, other.name)
+        cluster.cut(isolated.name, other.name)
     cluster.run(rng.choice((2_000, 60_000)))
     cluster.heal()
 
@@ -142,50 +142,54 @@ def restart_all(cluster: Cluster, rng: Random) -> None:
         cluster.kill(name)
     for name in names:
         peer = cluster.restart(name, *names)
-        peer.works_ms = WORKS_MS
+        peer.run_duration_ms = WORKS_MS
         peer.define(T, ONCE, ALL, *SPECS)
     cluster.run(10_000)
 
 
-def tell_story(rng: Random, trouble: Callable[[Cluster, Random], None]) -> tuple[Cluster, dict[JobId, Graph]]:
+def run_scenario(
+    rng: Random, inject_fault: Callable[[Cluster, Random], None]
+) -> tuple[Cluster, dict[JobId, RandomFlow]]:
     """Enqueue workflows while injecting faults, and return the idle cluster and the accepted workflows."""
-    cluster = formed("a", "b", "c", works_ms=WORKS_MS, specs=SPECS, disks=trouble is restart_all)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=WORKS_MS, specs=SPECS, disks=inject_fault is restart_all)
     cluster.work = work
-    asked: list[tuple[Peer, int, JobId, Graph]] = []
+    requests: list[tuple[Peer, int, JobId, RandomFlow]] = []
     for number in range(60):
         peer = rng.choice(live(cluster))
-        flow, made = cluster.new_id(), graph(rng)
-        ref = peer.ask(Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=made.steps))
-        asked.append((peer, ref, flow, made))
+        flow, generated = cluster.new_id(), random_flow(rng)
+        ref = peer.ask(Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=generated.steps))
+        requests.append((peer, ref, flow, generated))
         cluster.run(rng.choice((5, 50, 300)))
         if number % 20 == 10:
-            trouble(cluster, rng)
+            inject_fault(cluster, rng)
         if number % 20 == 18:
             cluster.run(20_000)  # let the replicas get in sync again
             if len(live(cluster)) < 3:
-                begin(cluster, f"new-{number}")
+                start_node(cluster, f"new-{number}")
     cluster.run(60_000)
-    return cluster, {flow: made for peer, ref, flow, made in asked if isinstance(peer.replies.get(ref), Accepted)}
+    return cluster, {
+        flow: generated for peer, ref, flow, generated in requests if isinstance(peer.replies.get(ref), Accepted)
+    }
 
 
-@pytest.mark.parametrize("trouble", [lose_one, split_off, restart_all])
+@pytest.mark.parametrize("inject_fault", [remove_member, partition_member, restart_all])
 @pytest.mark.parametrize("seed", range(2))
-def test_workflow_results_are_unaffected_by_faults(seed: int, trouble: Callable[[Cluster, Random], None]) -> None:
-    cluster, flows = tell_story(Random(seed), trouble)
+def test_workflow_results_are_unaffected_by_faults(seed: int, inject_fault: Callable[[Cluster, Random], None]) -> None:
+    cluster, flows = run_scenario(Random(seed), inject_fault)
     assert len(flows) > 50
-    asks = live(cluster)[0]
-    for flow, made in flows.items():
-        answer = asks.hear(AwaitResult(flow))
+    caller = live(cluster)[0]
+    for flow, generated in flows.items():
+        answer = caller.ask_and_wait(AwaitResult(flow))
         assert isinstance(answer, JobResult), (flow, answer)
-        if made.result is None:
+        if generated.result is None:
             assert answer.outcome.status is Status.FAILED
             assert "planned failure" in answer.outcome.failure.message
         else:
             assert answer.outcome.status is Status.SUCCEEDED, answer
-            assert decode(answer.outcome.result) == made.result
-    runs = Counter(it.run.job for it in cluster.begun)
-    assert max(runs.values()) <= 1 + TROUBLES_COUNT
-    if trouble is not split_off:  # in a partition, both sides rerun started steps, as for any job
+            assert decode(answer.outcome.result) == generated.result
+    runs = Counter(item.run.job for item in cluster.started_runs)
+    assert max(runs.values()) <= 1 + FAULTS_COUNT
+    if inject_fault is not partition_member:  # in a partition, both sides rerun started steps, as for any job
         assert sum(count > 1 for count in runs.values()) < 0.1 * len(runs)
     for peer in live(cluster):
         for log in peer.engine.shards:

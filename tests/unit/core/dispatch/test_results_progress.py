@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from tests.conversations.harness import FAILURE, Node
-from tests.unit.cluster import Peer, T, formed
+from tests.unit.cluster import Peer, T, form_cluster
 from zhero.core.schema.requests import FindJob, JobList
 from zhero.core.schema.values import Disposition, JobId, Progress
 
@@ -13,13 +13,13 @@ HALF = Progress(1, 2, "half")
 
 
 def progress_of(peer: Peer, job: JobId) -> Progress | None:
-    found = peer.hear(FindJob(job))
+    found = peer.ask_and_wait(FindJob(job))
     assert isinstance(found, JobList)
     return found.jobs[0].progress
 
 
 def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
-    cluster = formed("a", "b", works_ms=60_000)
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a, b = cluster.peers.values()
     a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))  # so that its jobs run elsewhere
     (job,) = a.put("t")
@@ -33,7 +33,7 @@ def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
 
 
 def test_invalid_progress_is_ignored() -> None:
-    cluster = formed("a", "b", works_ms=60_000)
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a, b = cluster.peers.values()
     a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
     (job,) = a.put("t")

@@ -42,20 +42,20 @@ TICK = TaskSpec("tick", frequency_ms=1000)
 CRASHED = Outcome(Status.CRASHED)
 
 
-def spans_between_starts(node: Node, rounds: int, run_ms: int) -> list[int]:
+def gaps_between_runs(node: Node, occurrences: int, run_ms: int) -> list[int]:
     """Run several occurrences, and return the milliseconds from the end of each (or from now) to the next start."""
-    spans: list[int] = []
+    gaps: list[int] = []
     since_ms = node.now_ms
-    for _ in range(rounds):
+    for _ in range(occurrences):
         while not node.starts:
             node.tick_until_due()
         (run,) = node.starts
-        spans.append(node.now_ms - since_ms)
+        gaps.append(node.now_ms - since_ms)
         node.started(run.job)
         node.tick(run_ms)
         node.finished(run.job)
         since_ms = node.now_ms
-    return spans
+    return gaps
 
 
 # --- delayed jobs -----------------------------------------------------------------------------------------------------
@@ -67,14 +67,14 @@ def test_many_due_jobs_are_promoted_over_consecutive_loop_iterations() -> None:
     node.enqueue("mail", count, delay_ms=100)
     (log,) = (log for log in node.engine.shards if log.name == "delayed")
     node.tick(101)
-    turns = 1
+    iterations = 1
     while log.shard.count(JobState.DELAYED):
         deadline_ms = node.engine.deadline_ms()
         assert deadline_ms is not None
         assert deadline_ms <= node.now_ms
         node.tick(0)
-        turns += 1
-    assert turns > 2
+        iterations += 1
+    assert iterations > 2
     assert log.shard.count(JobState.READY) == count
 
 
@@ -97,11 +97,11 @@ def test_overdue_jobs_run_in_due_order() -> None:
     assert node.started_jobs == [jobs[delay_ms] for delay_ms in sorted(delays_ms)]
 
 
-@pytest.mark.parametrize("verdict", [Disposition.RETRY, Disposition.SNOOZE])
-def test_retry_and_snooze_wait_at_least_the_requested_delay(verdict: Disposition) -> None:
+@pytest.mark.parametrize("disposition", [Disposition.RETRY, Disposition.SNOOZE])
+def test_retry_and_snooze_wait_at_least_the_requested_delay(disposition: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
-    node.finished(job, verdict, delay_ms=300)
+    node.finished(job, disposition, delay_ms=300)
     node.tick(300)
     assert node.starts == []
     node.tick(1)
@@ -114,15 +114,15 @@ def test_retry_and_snooze_wait_at_least_the_requested_delay(verdict: Disposition
 @pytest.mark.parametrize("run_ms", [0, 1, 700, 5000])
 def test_fixed_delay_counts_from_end_to_next_start(run_ms: int) -> None:
     node = Node(TICK, capacity=1)
-    assert spans_between_starts(node, 4, run_ms) == [1001] * 4  # one extra ms, because the clock is rounded down
+    assert gaps_between_runs(node, 4, run_ms) == [1001] * 4  # one extra ms, because the clock is rounded down
 
 
 @pytest.mark.parametrize(
-    ("run_ms", "spans"), [(0, [1001, 1000, 1000]), (700, [1001, 300, 300]), (1200, [1001, 800, 800])]
+    ("run_ms", "gaps"), [(0, [1001, 1000, 1000]), (700, [1001, 300, 300]), (1200, [1001, 800, 800])]
 )
-def test_fixed_rate_counts_between_due_times(run_ms: int, spans: list[int]) -> None:
+def test_fixed_rate_counts_between_due_times(run_ms: int, gaps: list[int]) -> None:
     node = Node(replace(TICK, fixed_rate=True), capacity=1)
-    assert spans_between_starts(node, 3, run_ms) == spans
+    assert gaps_between_runs(node, 3, run_ms) == gaps
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
@@ -162,15 +162,15 @@ def test_fixed_rate_broadcast_stays_on_period_boundaries() -> None:
 def test_periodic_tasks_sharing_one_slot_all_keep_running() -> None:
     specs = [TaskSpec(f"t{number}", frequency_ms=10 + number) for number in range(5)]
     node = Node(*specs, capacity=1)
-    rounds = dict.fromkeys((spec.name for spec in specs), 0)
+    occurrences = dict.fromkeys((spec.name for spec in specs), 0)
     for _ in range(150):
         if not node.starts:
             node.tick_until_due()
         for run in node.starts:
-            rounds[run.header.task] += 1
+            occurrences[run.header.task] += 1
             node.tick(1)
             node.finished(run.job)
-    assert all(count >= 20 for count in rounds.values()), rounds
+    assert all(count >= 20 for count in occurrences.values()), occurrences
 
 
 def test_run_on_start_applies_only_when_schedule_is_created() -> None:
@@ -215,12 +215,12 @@ def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> 
     node.tick(1001)
     (job,) = node.started_jobs
     node.ask(StopTask("tick"))
-    (planned,) = node.enqueue("tick", delay_ms=9000)
+    (next_job,) = node.enqueue("tick", delay_ms=9000)
     due_ms = node.now_ms + 9001
     node.finished(job)
     assert node.engine.deadline_ms() == due_ms
     node.tick(9001)
-    assert node.started_jobs == [planned]
+    assert node.started_jobs == [next_job]
 
 
 def test_stopping_a_task_twice_emits_one_event() -> None:
@@ -264,8 +264,8 @@ def test_failure_stops_schedule_only_without_reenqueue_on_error(spec: TaskSpec, 
     node = Node(spec, capacity=1)
     node.tick(1001)
     node.finished(node.starts[0].job, Disposition.DEAD, Outcome(status))
-    (plan,) = node.status().schedules
-    assert plan.stopped is (spec is ONCE)
+    (schedule,) = node.status().schedules
+    assert schedule.stopped is (spec is ONCE)
 
 
 def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
@@ -295,9 +295,9 @@ def test_cancel_and_retry_do_not_stop_the_schedule() -> None:
 def test_failed_child_of_older_occurrence_stops_periodic_broadcast() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
-    (part,) = node.started_jobs
+    (child,) = node.started_jobs
     node.tick(1001)  # the next occurrence is dispatched in the meantime
-    node.finished(part, Disposition.DEAD, CRASHED)
+    node.finished(child, Disposition.DEAD, CRASHED)
     assert node.status().schedules[0].stopped
 
 
@@ -319,12 +319,12 @@ def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
 
 
 @pytest.mark.parametrize(
-    "gone", [(MAIL,), (replace(TICK, frequency_ms=0), MAIL)], ids=["no definition", "not periodic"]
+    "remaining_specs", [(MAIL,), (replace(TICK, frequency_ms=0), MAIL)], ids=["no definition", "not periodic"]
 )
-def test_schedule_is_inactive_while_its_definition_is_missing(gone: tuple[TaskSpec, ...]) -> None:
+def test_schedule_is_inactive_while_its_definition_is_missing(remaining_specs: tuple[TaskSpec, ...]) -> None:
     node = Node(TICK, MAIL, capacity=1)
-    node.define(*gone)
-    assert [fact.task for fact in node.events if isinstance(fact, TaskUnscheduled)] == ["tick"]
+    node.define(*remaining_specs)
+    assert [event.task for event in node.events if isinstance(event, TaskUnscheduled)] == ["tick"]
     assert node.engine.deadline_ms() is None
     assert node.jobs() == []
     node.tick(400)

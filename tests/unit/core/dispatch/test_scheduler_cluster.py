@@ -8,18 +8,18 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import ALL, TICK, Begun, Cluster, Peer, T, formed
+from tests.unit.cluster import ALL, TICK, Cluster, Peer, StartedRun, T, form_cluster
 from zhero.core.schema.values import TaskSpec
 
 TICK_ALL = replace(TICK, scope="all")
 
 
-def rounds(cluster: Cluster) -> list[Begun]:
-    return [it for it in cluster.begun if it.run.header.task == "tick"]
+def occurrences(cluster: Cluster) -> list[StartedRun]:
+    return [item for item in cluster.started_runs if item.run.header.task == "tick"]
 
 
 def owner(cluster: Cluster) -> Peer:
-    (found,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
+    (found,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
     return found
 
 
@@ -28,42 +28,43 @@ def test_twenty_nodes_starting_together_share_one_schedule() -> None:
     names = [f"n{number}" for number in range(20)]
     for name in names:
         peer = cluster.start(name, *(other for other in names[:3] if other != name))
-        peer.works_ms = 5
+        peer.run_duration_ms = 5
         peer.define(T, replace(TICK, run_on_start=True))
     cluster.run(10_000)
-    numbers = [it.run.number for it in rounds(cluster)]
+    numbers = [item.run.number for item in occurrences(cluster)]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
     assert len(numbers) >= 5
     assert all(
-        later.at_ms - sooner.at_ms >= 1_000 for sooner, later in zip(rounds(cluster), rounds(cluster)[1:], strict=False)
+        later.at_ms - sooner.at_ms >= 1_000
+        for sooner, later in zip(occurrences(cluster), occurrences(cluster)[1:], strict=False)
     )
 
 
-@pytest.mark.parametrize("knows", [False, True])
-def test_other_workers_run_a_periodic_task_that_the_owner_cannot(knows: bool) -> None:
-    cluster = formed("a", "b", "c", specs=(TICK,))
+@pytest.mark.parametrize("has_task", [False, True])
+def test_other_workers_run_a_periodic_task_that_the_owner_cannot(has_task: bool) -> None:
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
     first = owner(cluster)
-    if knows:
+    if has_task:
         first.do(partial(first.engine.set_capacity, 0))  # the owner has the task but no slots
     else:
         first.define(T)
     cluster.run(2_000)
-    cluster.begun.clear()
+    cluster.started_runs.clear()
     cluster.run(10_000)
-    numbers = [it.run.number for it in rounds(cluster)]
+    numbers = [item.run.number for item in occurrences(cluster)]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
     assert len(numbers) >= 9
-    assert {it.peer for it in rounds(cluster)} == set("abc") - {first.name}
+    assert {item.peer for item in occurrences(cluster)} == set("abc") - {first.name}
 
 
 def test_periodic_broadcast_continues_when_owner_dies_mid_run() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=300, specs=(TICK_ALL,))
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300, specs=(TICK_ALL,))
     for _ in range(2):
-        before = len(rounds(cluster))
-        cluster.until(lambda before=before: len(rounds(cluster)) > before)
+        before = len(occurrences(cluster))
+        cluster.until(lambda before=before: len(occurrences(cluster)) > before)
         cluster.kill(owner(cluster).name)
         cluster.run(6_000)
-    runs = Counter((it.peer, it.run.number) for it in rounds(cluster))
+    runs = Counter((item.peer, item.run.number) for item in occurrences(cluster))
     assert set(runs.values()) == {1}
     (left, other) = (peer.name for peer in cluster.peers.values() if peer.running)
     numbers = sorted(number for peer, number in runs if peer == left)
@@ -73,14 +74,14 @@ def test_periodic_broadcast_continues_when_owner_dies_mid_run() -> None:
 def test_joining_members_do_not_repeat_a_long_run() -> None:
     cluster = Cluster()
     a = cluster.start("a")
-    a.works_ms = 30_000
+    a.run_duration_ms = 30_000
     a.define(T, ALL, TaskSpec("rare"))
     jobs = [*a.put("t"), *a.put("all"), *a.put("rare")]
     cluster.run(5_000)
     for name in ("b", "c"):
         peer = cluster.start(name, "a")
-        peer.works_ms = 5
+        peer.run_duration_ms = 5
         peer.define(T, ALL, TaskSpec("rare"))
         cluster.run(10_000)
     assert a.outcomes(jobs) == {"succeeded": 3}
-    assert cluster.shares(it.run.job for it in cluster.begun) == {"a": 3}
+    assert cluster.runs_by_peer(item.run.job for item in cluster.started_runs) == {"a": 3}

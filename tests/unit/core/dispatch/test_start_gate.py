@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import WRITES_MS, Peer
-from tests.unit.test_recovery import back, crash
-from tests.unit.test_replication import backup_of, lends_all
+from tests.unit.cluster import WRITE_DURATION_MS, Peer
+from tests.unit.test_recovery import crash, restart
+from tests.unit.test_replication import backup_of, cluster_with_slotless_primary
 from zhero.core.membership import membership
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.journal import DiskFault
@@ -19,19 +19,19 @@ from zhero.core.schema.values import JobId
 SLOW_MS = 300
 
 
-def held(peer: Peer) -> list[JobId]:
+def executor_jobs(peer: Peer) -> list[JobId]:
     """Return the jobs that `peer` has passed to its executor."""
     return [run.job for run in peer.runs]
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_job_starts_after_one_frame_and_one_journal_write(count: int) -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t", count)
-    cluster.run(WRITES_MS)
-    assert held(b) == []
+    cluster.run(WRITE_DURATION_MS)
+    assert executor_jobs(b) == []
     cluster.run(1)
-    assert held(b) == jobs
+    assert executor_jobs(b) == jobs
     assert a.answer is None
     cluster.run(1)
     assert a.answer == Accepted(jobs)
@@ -39,20 +39,20 @@ def test_job_starts_after_one_frame_and_one_journal_write(count: int) -> None:
 
 def test_ack_is_sent_before_the_job_starts() -> None:
     """Otherwise a job that blocks the event loop would delay its own enqueue call."""
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes = False
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.can_write = False
     a.put("t")
     cluster.run(10)
-    said, started = b.engine.handle_persisted(1 << 40, b.clock_ms)
-    assert isinstance(said, Send)
-    assert [type(it) for it in said.frame.reliable] == [ReplicaAck]
+    sent, started = b.engine.handle_persisted(1 << 40, b.clock_ms)
+    assert isinstance(sent, Send)
+    assert [type(item) for item in sent.frame.reliable] == [ReplicaAck]
     assert isinstance(started, Start)
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
 def test_enqueue_and_result_wait_for_both_journals(slow: str) -> None:
-    cluster, a, _ = lends_all("a", "b", disks=True)
-    cluster.peers[slow].writes_ms = SLOW_MS
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True)
+    cluster.peers[slow].write_duration_ms = SLOW_MS
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))
     cluster.run(SLOW_MS - 1)
@@ -64,72 +64,72 @@ def test_enqueue_and_result_wait_for_both_journals(slow: str) -> None:
 
 
 def test_started_job_is_recovered_from_the_workers_journal() -> None:
-    cluster, a, _ = lends_all("a", "b", disks=True, works_ms=60_000)
-    a.writes = False
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True, run_duration_ms=60_000)
+    a.can_write = False
     jobs = a.put("t")
     cluster.until(lambda: bool(cluster.runs_of(jobs)))
     crash(cluster, "a", "b")
-    a = back(cluster, "a", "b")
-    back(cluster, "b", "a")
+    a = restart(cluster, "a", "b")
+    restart(cluster, "b", "a")
     assert a.outcomes(jobs) == {"succeeded": 1}
-    assert [it.run.attempt for it in cluster.runs_of(jobs)] == [1, 2]
+    assert [item.run.attempt for item in cluster.runs_of(jobs)] == [1, 2]
 
 
 def test_later_assignment_does_not_overtake_a_waiting_run() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True, slots=2, works_ms=50)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True, slots=2, run_duration_ms=50)
     jobs = a.put("t", 3)
-    cluster.until(lambda: len(held(b)) == 2)
-    b.writes_ms = SLOW_MS
+    cluster.until(lambda: len(executor_jobs(b)) == 2)
+    b.write_duration_ms = SLOW_MS
     jobs += a.put("t") + a.put("t")
-    cluster.until(lambda: len(held(b)) == 5)
-    assert held(b) == jobs
+    cluster.until(lambda: len(executor_jobs(b)) == 5)
+    assert executor_jobs(b) == jobs
 
 
 def test_cancelling_one_waiting_run_leaves_the_others_waiting() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes_ms = SLOW_MS
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 3)
     ref = a.ask(CancelJob(jobs[1]))
     cluster.run(10)
-    assert held(b) == [jobs[1]]  # passed to the executor together with a `Stop`
+    assert executor_jobs(b) == [jobs[1]]  # passed to the executor together with a `Stop`
     cluster.until(lambda: ref in a.replies)
     assert a.replies[ref] == ActionResult(True)
     assert a.outcomes(jobs) == {"succeeded": 2, "cancelled": 1}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_waiting_run_starts_when_the_disk_is_full() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes = False
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.can_write = False
     jobs = a.put("t")
     cluster.run(10)
     b.do(partial(b.engine.handle_persist_failed, DiskFault.FULL, "full"))
-    assert held(b) == jobs
+    assert executor_jobs(b) == jobs
 
 
 def test_waiting_run_starts_when_a_stuck_backup_is_replaced() -> None:
-    cluster, a, _ = lends_all("a", "b", "c", disks=True)
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
-    stuck.writes = False
+    stuck.can_write = False
     jobs = a.put("t") + a.put("t")
-    assert any(isinstance(it, AssignJobs) and it.after_index for it in cluster.said(AssignJobs))
+    assert any(isinstance(item, AssignJobs) and item.after_index for item in cluster.sent(AssignJobs))
     assert a.outcomes(jobs) == {"succeeded": 2}
-    assert held(stuck)
-    assert not cluster.repeats(jobs)
+    assert executor_jobs(stuck)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_waiting_run_starts_once_if_the_primary_dies() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes_ms = SLOW_MS
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 2)
     cluster.run(1)
     cluster.kill("a")
     assert b.outcomes(jobs) == {"succeeded": 2}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
     b.stopped = True
@@ -137,29 +137,29 @@ def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
     cluster.until(lambda: bool(cluster.runs_of(jobs)), 30_000)
     b.stopped = False
     b.do(partial(b.engine.handle_persisted, 1 << 40))
-    assert held(b) == []
+    assert executor_jobs(b) == []
     cluster.run(5_000)
     assert not b.executing
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
 
 
 def test_waiting_run_does_not_start_after_worker_has_left() -> None:
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes_ms = SLOW_MS
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.write_duration_ms = SLOW_MS
     jobs = a.put("t")
     cluster.run(1)
-    assert isinstance(b.hear(Leave(0)), LeaveResult)
+    assert isinstance(b.ask_and_wait(Leave(0)), LeaveResult)
     a.do(partial(a.engine.set_capacity, 1))
     cluster.run(3 * SLOW_MS)
-    assert cluster.shares(jobs) == {"a": 1}
+    assert cluster.runs_by_peer(jobs) == {"a": 1}
 
 
 def test_older_backup_gets_no_assignment_before_its_ack(monkeypatch: pytest.MonkeyPatch) -> None:
     """An older version has no start gate, and would start the job immediately."""
     monkeypatch.setattr(membership, "PROTOCOL", 1)  # the version that heartbeats announce
-    cluster, a, b = lends_all("a", "b", disks=True)
-    b.writes_ms = SLOW_MS
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.write_duration_ms = SLOW_MS
     jobs = a.put("t")
     cluster.run(SLOW_MS)
-    assert not cluster.said(AssignJobs)
+    assert not cluster.sent(AssignJobs)
     assert a.outcomes(jobs) == {"succeeded": 1}

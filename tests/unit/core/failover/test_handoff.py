@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, T, formed
+from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.draining import Draining
 from zhero.core.failover.transfer import Handoffs
 from zhero.core.jobs import snapshot
@@ -59,20 +59,20 @@ def living(cluster: Cluster) -> list[Peer]:
 
 
 def owner(cluster: Cluster) -> Peer:
-    (it,) = (peer for peer in living(cluster) if peer.engine.shards.delayed is not None)
-    assert {peer.engine.owner for peer in living(cluster)} == {it.life}
-    return it
+    (only,) = (peer for peer in living(cluster) if peer.engine.shards.delayed is not None)
+    assert {peer.engine.owner for peer in living(cluster)} == {only.incarnation}
+    return only
 
 
 def live_jobs(cluster: Cluster) -> int:
     return sum(peer.engine.shards.jobs_count for peer in living(cluster))
 
 
-def rounds(cluster: Cluster) -> Counter[int]:
-    return Counter(it.run.number for it in cluster.begun if it.run.header.task == "tick")
+def occurrences(cluster: Cluster) -> Counter[int]:
+    return Counter(started.run.number for started in cluster.started_runs if started.run.header.task == "tick")
 
 
-def cut_in_two(cluster: Cluster, *half: str) -> None:
+def partition(cluster: Cluster, *half: str) -> None:
     for one in half:
         for other in cluster.peers:
             if other not in half:
@@ -85,7 +85,7 @@ def cut_in_two(cluster: Cluster, *half: str) -> None:
 @pytest.mark.parametrize("name", ["a", "c"])  # the owner, and another member
 @pytest.mark.parametrize("works_ms", [5, 400])
 def test_leaving_node_hands_off_all_jobs_without_repeats(name: str, works_ms: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=works_ms)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     peer = cluster.peers[name]
     jobs = peer.put("t", 150)
     later = peer.put("t", 10, delay_ms=4_000)
@@ -97,56 +97,56 @@ def test_leaving_node_hands_off_all_jobs_without_repeats(name: str, works_ms: in
     cluster.run(12_000)
     one, other = living(cluster)
     assert len(cluster.runs_of([*jobs, *later])) == 160
-    assert not cluster.repeats([*jobs, *later])
+    assert not cluster.repeated_jobs([*jobs, *later])
     assert one.outcomes(jobs) == other.outcomes(jobs) == {"succeeded": 150}
-    assert one.view == other.view == sorted({"a", "b", "c"} - {name})
+    assert one.member_names == other.member_names == sorted({"a", "b", "c"} - {name})
     assert owner(cluster) in (one, other)
 
 
 def test_leaving_node_finishes_its_running_jobs() -> None:
-    cluster = formed("a", "b", works_ms=3_000)
+    cluster = form_cluster("a", "b", run_duration_ms=3_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 8)
     cluster.run(100)
-    mine = {it.run.job for it in cluster.runs_of(jobs) if it.peer == "b"}
-    assert len(mine) == 4
+    running_on_b = {started.run.job for started in cluster.runs_of(jobs) if started.peer == "b"}
+    assert len(running_on_b) == 4
     ref = b.ask(Leave(10_000))
     cluster.run(2_500)
     assert ref not in b.replies
     cluster.until(lambda: ref in b.replies, 2_000)
     assert a.outcomes(jobs) == {"succeeded": 8}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 @pytest.mark.parametrize(("others", "lost"), [("b", 0), ("", 6)])
 def test_immediate_leave_counts_only_unreplicated_jobs_as_lost(others: str, lost: int) -> None:
-    cluster = formed("a", *others, works_ms=60_000)
+    cluster = form_cluster("a", *others, run_duration_ms=60_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 4) + a.put("t", 2, delay_ms=60_000)
     cluster.run(500)
-    left = a.hear(Leave(0))
+    left = a.ask_and_wait(Leave(0))
     assert left == LeaveResult(lost)
     cluster.kill("a")
     for name in others:
-        cluster.peers[name].works_ms = 10
+        cluster.peers[name].run_duration_ms = 10
         assert cluster.peers[name].outcomes(jobs, 90_000) == {"succeeded": 6}
 
 
 def test_immediate_leave_skips_handoff_of_replicated_shard() -> None:
-    cluster = formed("a", "b", "c", works_ms=1_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = b.put("t", 60)
     cluster.run(200)
-    ran_at_b = {it.run.job for it in cluster.runs_of(jobs) if it.peer == "b"}
-    b.hear(Leave(0))
+    ran_at_b = {started.run.job for started in cluster.runs_of(jobs) if started.peer == "b"}
+    b.ask_and_wait(Leave(0))
     cluster.kill("b")
-    assert not cluster.said(HandoffChunk)  # otherwise both the successor and the backup would become its primary
+    assert not cluster.sent(HandoffChunk)  # otherwise both the successor and the backup would become its primary
     assert a.outcomes(jobs, 60_000) == {"succeeded": 60}
-    assert cluster.repeats(jobs) == ran_at_b
+    assert cluster.repeated_jobs(jobs) == ran_at_b
 
 
 def test_leaving_node_accepts_no_new_assignments() -> None:
-    cluster = formed("a", "b", "c", works_ms=2_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=2_000)
     a, b, _ = cluster.peers.values()
     b.put("t", 4)
     cluster.run(100)
@@ -154,38 +154,38 @@ def test_leaving_node_accepts_no_new_assignments() -> None:
     cluster.run(10)
     jobs = a.put("t", 40)
     cluster.run(1_500)
-    assert cluster.shares(jobs)["b"] == 0
+    assert cluster.runs_by_peer(jobs)["b"] == 0
 
 
 def test_stopped_schedule_survives_immediate_leave_of_owner() -> None:
     """The schedule survives even though the delayed shard contains no job."""
-    cluster = formed("a", "b", "c", specs=(TICK,))
-    owner = next(peer for peer in cluster.peers.values() if peer.owns)
-    owner.hear(StopTask("tick"))
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    owner.ask_and_wait(StopTask("tick"))
     cluster.run(2_000)
     assert owner.engine.shards.delayed is not None
     assert not len(owner.engine.shards.delayed.shard)
-    owner.hear(Leave(0))
+    owner.ask_and_wait(Leave(0))
     cluster.kill(owner.name)
     cluster.run(20_000)
-    (heir,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
-    assert heir.engine.shards.delayed is not None
-    assert heir.engine.shards.delayed.shard.schedules["tick"].stopped
+    (successor,) = (peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
+    assert successor.engine.shards.delayed is not None
+    assert successor.engine.shards.delayed.shard.schedules["tick"].stopped
 
 
 def test_node_that_left_reports_no_finished_jobs() -> None:
-    cluster = formed("a", "b", works_ms=1_000)
+    cluster = form_cluster("a", "b", run_duration_ms=1_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 6)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
-    a.hear(Leave(0))
+    a.ask_and_wait(Leave(0))
     cluster.run(1_500)  # its process is still running
-    assert not a.told(JobFinished)
+    assert not a.events_of(JobFinished)
     assert b.outcomes(jobs).total() == len(jobs)
 
 
 def test_successor_answers_callers_waiting_on_leaving_node() -> None:
-    cluster = formed("a", "b", "c", works_ms=500)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=500)
     b, c = cluster.peers["b"], cluster.peers["c"]
     jobs = b.put("t", 60)
     cluster.run(50)
@@ -194,13 +194,13 @@ def test_successor_answers_callers_waiting_on_leaving_node() -> None:
     b.ask(Leave(8_000))
     cluster.run(10_000)
     answers = [c.replies.get(ref) for ref in refs]
-    assert all(isinstance(it, JobResult) and it.outcome.status is Status.SUCCEEDED for it in answers), answers
+    assert all(isinstance(reply, JobResult) and reply.outcome.status is Status.SUCCEEDED for reply in answers), answers
 
 
 def test_result_request_arriving_with_handoff_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = formed("a", "b", works_ms=2_000)
+    cluster = form_cluster("a", "b", run_duration_ms=2_000)
     a = cluster.peers["a"]
     cluster.run(2_000)
     a.put("t", 8, delay_ms=1)
@@ -211,18 +211,18 @@ def test_result_request_arriving_with_handoff_is_answered(
     def hold(sender: Peer, endpoint: str, frame: Frame) -> None:
         held.append((sender, endpoint, frame))
 
-    monkeypatch.setattr(cluster, "carry", hold)  # delay all frames except heartbeats
+    monkeypatch.setattr(cluster, "deliver", hold)  # delay all frames except heartbeats
     a.ask(Leave(8_000))
     cluster.run(300)
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
     monkeypatch.undo()
     (leaves, *offered), first = held[0][2].reliable, held[0][2]
-    cluster.carry(a, held[0][1], replace(first, reliable=[leaves]))
+    cluster.deliver(a, held[0][1], replace(first, reliable=[leaves]))
     cluster.run(5)
-    cluster.carry(a, held[0][1], replace(first, reliable=offered, first_sequence=first.first_sequence + 1))
+    cluster.deliver(a, held[0][1], replace(first, reliable=offered, first_sequence=first.first_sequence + 1))
     for given in held[1:]:
-        cluster.carry(*given)
+        cluster.deliver(*given)
     cluster.until(lambda: ref in a.replies)
     answer = a.replies[ref]
     assert isinstance(answer, JobResult), answer
@@ -230,7 +230,7 @@ def test_result_request_arriving_with_handoff_is_answered(
 
 
 def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=200, specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=200, specs=(TICK,))
     jobs = [job for peer in living(cluster) for job in peer.put("t", 50)]
     cluster.run(50)
     for name in ("a", "b", "c"):
@@ -242,17 +242,17 @@ def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
         cluster.run(1_000)
     cluster.run(20_000)
     (last,) = living(cluster)
-    assert last.owns
+    assert last.is_owner
     assert last.outcomes(jobs) == {"succeeded": 200}
-    assert not cluster.repeats(jobs)
-    assert set(rounds(cluster).values()) == {1}
-    numbers = sorted(rounds(cluster))
+    assert not cluster.repeated_jobs(jobs)
+    assert set(occurrences(cluster).values()) == {1}
+    numbers = sorted(occurrences(cluster))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
 
 
 @pytest.mark.parametrize("after_ms", range(6))
 def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a, b, _ = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_100)
@@ -263,40 +263,42 @@ def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -
     cluster.kill("a")
     cluster.run(15_000)
     assert b.outcomes(jobs) == {"succeeded": 3}
-    assert [it.run.attempt for it in cluster.runs_of(jobs)] == [1, 1, 1]
+    assert [started.run.attempt for started in cluster.runs_of(jobs)] == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("home", "backup"), [("a", "b"), ("b", "a"), ("c", "a")])
+@pytest.mark.parametrize(("primary", "backup"), [("a", "b"), ("b", "a"), ("c", "a")])
 @pytest.mark.parametrize("blocked", [False, True])  # a blocked successor delays the handoff
-def test_jobs_survive_primary_kill_while_its_backup_leaves(home: str, backup: str, blocked: bool) -> None:
-    cluster = formed("a", "b", "c", works_ms=3_000)
-    (heir,) = (peer for name, peer in cluster.peers.items() if name not in (home, backup))
+def test_jobs_survive_primary_kill_while_its_backup_leaves(primary: str, backup: str, blocked: bool) -> None:
+    cluster = form_cluster("a", "b", "c", run_duration_ms=3_000)
+    (successor,) = (peer for name, peer in cluster.peers.items() if name not in (primary, backup))
     leaver = cluster.peers[backup]
-    jobs = cluster.peers[home].put("t", 60) + leaver.put("t", 5)
+    jobs = cluster.peers[primary].put("t", 60) + leaver.put("t", 5)
     cluster.run(100)
     ref = leaver.ask(Leave(30_000))
     if blocked:
-        heir.age_from_ms = cluster.now_ms
+        successor.blocked_since_ms = cluster.now_ms
     cluster.run(200)
-    cluster.kill(home)
+    cluster.kill(primary)
     cluster.run(3_000)
-    heir.age_from_ms = None
+    successor.blocked_since_ms = None
     cluster.until(lambda: ref in leaver.replies, 30_000)
     assert leaver.replies[ref] == LeaveResult(0)
     cluster.kill(backup)
     cluster.run(60_000)
-    assert heir.outcomes(jobs) == {"succeeded": 65}
+    assert successor.outcomes(jobs) == {"succeeded": 65}
 
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("name", ["a", "b", "c"])
 @pytest.mark.parametrize("count", [1, 60])
 def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=3_000, disks=disks)
-    home = cluster.peers[name]
-    (leaver,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
-    (third,) = (it for it in living(cluster) if it not in (home, leaver))
-    jobs = home.put("t", count)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=3_000, disks=disks)
+    primary = cluster.peers[name]
+    (leaver,) = (
+        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.shards.own.backups
+    )
+    (third,) = (candidate for candidate in living(cluster) if candidate not in (primary, leaver))
+    jobs = primary.put("t", count)
     cluster.run(100)
     ref = leaver.ask(Leave(30_000))
     while ref not in leaver.replies:
@@ -309,11 +311,13 @@ def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count:
 
 @pytest.mark.parametrize("other", [0, 1])
 def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=3_000)
-    home = cluster.peers["a"]
-    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
-    others = [it for it in living(cluster) if it not in (home, backup)]
-    jobs = home.put("t", 60)
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
+    primary = cluster.peers["a"]
+    (backup,) = (
+        candidate for candidate in living(cluster) if candidate.incarnation in primary.engine.shards.own.backups
+    )
+    others = [candidate for candidate in living(cluster) if candidate not in (primary, backup)]
+    jobs = primary.put("t", 60)
     cluster.run(100)
     leavers = [backup, others.pop(other)]
     refs = [(peer, peer.ask(Leave(30_000))) for peer in leavers]
@@ -326,7 +330,7 @@ def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
 
 
 def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
-    cluster = formed("a", "b", works_ms=3_000)
+    cluster = form_cluster("a", "b", run_duration_ms=3_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 3)
     cluster.run(4_000)
@@ -336,12 +340,12 @@ def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
     cluster.until(lambda: ref in b.replies, 4_000)
     cluster.kill("b")
     assert a.outcomes(jobs + later, 60_000) == {"succeeded": 43}
-    assert not cluster.repeats(jobs + later)
+    assert not cluster.repeated_jobs(jobs + later)
 
 
 @pytest.mark.parametrize("count", [30, 2_000])
 def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     b = cluster.peers["b"]
     jobs = b.put("t", count, params=b"\x81\xa1n" + b"\xd9\x64" + b"x" * 100)
     cluster.run(3_000)
@@ -349,13 +353,15 @@ def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
     cluster.kill("b")
-    said = [it for frame in cluster.frames if frame.sender == b.life for it in frame.reliable]
-    assert sum(len(it.chunk.jobs) for it in said if isinstance(it, HandoffChunk)) == 0
+    sent = [
+        sent_message for frame in cluster.frames if frame.sender == b.incarnation for sent_message in frame.reliable
+    ]
+    assert sum(len(sent_message.chunk.jobs) for sent_message in sent if isinstance(sent_message, HandoffChunk)) == 0
     assert live_jobs(cluster) == len(jobs)
 
 
 def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     b = cluster.peers["b"]
     b.put("t", 30)
     cluster.run(3_000)
@@ -365,12 +371,12 @@ def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
     cluster.kill("b")
-    assert cluster.said(HandoffRefused)
+    assert cluster.sent(HandoffRefused)
     assert live_jobs(cluster) == 30
 
 
 def test_two_nodes_leaving_together_lose_and_repeat_nothing() -> None:
-    cluster = formed("a", "b", "c", works_ms=100)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 40) + b.put("t", 40)
     cluster.run(30)
@@ -380,11 +386,11 @@ def test_two_nodes_leaving_together_lose_and_repeat_nothing() -> None:
     cluster.kill("b")
     cluster.run(10_000)
     assert c.outcomes(jobs) == {"succeeded": 80}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_jobs_survive_successor_kill_during_handoff() -> None:
-    cluster = formed("a", "b", "c", works_ms=300)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     c = cluster.peers["c"]
     jobs = c.put("t", 100)
     cluster.run(50)
@@ -404,30 +410,30 @@ def test_jobs_survive_successor_kill_during_handoff() -> None:
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("after_ms", [0, 1])
 def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int) -> None:
-    cluster = formed("a", "b", "c")
-    home = cluster.peers[name]
-    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
-    (third,) = (it for it in living(cluster) if it not in (home, backup))
-    jobs = home.put("once", 6)
+    cluster = form_cluster("a", "b", "c")
+    primary = cluster.peers[name]
+    (backup,) = (item for item in living(cluster) if item.incarnation in primary.engine.shards.own.backups)
+    (third,) = (item for item in living(cluster) if item not in (primary, backup))
+    jobs = primary.put("once", 6)
     cluster.run(after_ms)
     cluster.cut(name, backup.name, both=False)
     cluster.cut(name, third.name, both=False)
     cluster.run(2_000)
-    third.age_from_ms = cluster.now_ms  # delay the takeover until the primary has rejoined
-    cluster.until(lambda: name not in backup.view, 60_000)
+    third.blocked_since_ms = cluster.now_ms  # delay the takeover until the primary has rejoined
+    cluster.until(lambda: name not in backup.member_names, 60_000)
     cluster.heal()
     cluster.run(3_000)
-    third.age_from_ms = None
+    third.blocked_since_ms = None
     cluster.run(20_000)
-    assert home.told(Rejoined)
-    assert home.outcomes(jobs) == {"succeeded": 6}
-    assert [it.run.attempt for it in cluster.runs_of(jobs)] == [1] * 6
+    assert primary.events_of(Rejoined)
+    assert primary.outcomes(jobs) == {"succeeded": 6}
+    assert [item.run.attempt for item in cluster.runs_of(jobs)] == [1] * 6
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("works_ms", [20, 2_000])
 def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: int) -> None:
-    cluster = formed("a", "b", "c", works_ms=works_ms, specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms, specs=(TICK,))
     peer = cluster.peers[name]
     jobs = peer.put("t", 80)
     later = peer.put("t", 5, delay_ms=20_000)
@@ -435,36 +441,36 @@ def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: i
     assert isinstance(peer.answer, Accepted)
     peer.stopped = True
     cluster.run(15_000)
-    assert any(fact.member.name == name for fact in cluster.peers["c"].told(PeerDied))
+    assert any(fact.member.name == name for fact in cluster.peers["c"].events_of(PeerDied))
     peer.stopped = False
     cluster.run(60_000)
-    assert peer.told(Rejoined)
-    assert peer.life.rejoin_count == 1
+    assert peer.events_of(Rejoined)
+    assert peer.incarnation.rejoin_count == 1
     owner(cluster)
-    for it in living(cluster):
-        assert it.outcomes(jobs) == {"succeeded": 80}
-    assert len({it.run.job for it in cluster.runs_of(later)}) == 5
-    numbers = sorted(rounds(cluster))
+    for item in living(cluster):
+        assert item.outcomes(jobs) == {"succeeded": 80}
+    assert len({item.run.job for item in cluster.runs_of(later)}) == 5
+    numbers = sorted(occurrences(cluster))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
     assert live_jobs(cluster) <= 1  # at most one scheduled run
 
 
 def test_node_rejoining_during_takeover_accepts_new_primary() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=20)
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     a, b, c, d = cluster.peers.values()
     a.put("t", 30, delay_ms=1_000)
     cluster.run(100)
     a.stopped = True
-    cluster.until(lambda: bool(d.told(PeerSuspected)), 20_000)
-    c.age_from_ms = cluster.now_ms  # so that the recovery query of b has to wait
-    cluster.until(lambda: bool(b.told(PeerDied)), 20_000)
+    cluster.until(lambda: bool(d.events_of(PeerSuspected)), 20_000)
+    c.blocked_since_ms = cluster.now_ms  # so that the recovery query of b has to wait
+    cluster.until(lambda: bool(b.events_of(PeerDied)), 20_000)
     cluster.cut("a", "b", both=False)
     a.stopped = False
-    cluster.until(lambda: b.owns, 5_000)
-    assert a.told(Rejoined)
+    cluster.until(lambda: b.is_owner, 5_000)
+    assert a.events_of(Rejoined)
     cluster.run(50)
     cluster.heal()
-    c.age_from_ms = None
+    c.blocked_since_ms = None
     cluster.run(15_000)
     assert owner(cluster) is b
     jobs = a.put("t", 5)
@@ -476,7 +482,7 @@ def test_node_rejoining_during_takeover_accepts_new_primary() -> None:
 
 def test_results_from_rejoined_worker_are_accepted() -> None:
     """A job that kept running on the node while it was away does not run again, unless it has started elsewhere."""
-    cluster = formed("a", "b", works_ms=None)
+    cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
     b.do(partial(b.engine.set_capacity, 0))
     cluster.run(1_000)
@@ -487,18 +493,18 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
     cluster.run(15_000)
     a.stopped = False
     cluster.run(3_000)
-    _end(a, job, 1)
+    _finish(a, job, 1)
     cluster.run(3_000)
     assert b.outcomes([job]) == {"succeeded": 1}
     assert len(a.runs) == 1
 
 
-def _end(peer: Peer, job: JobId, attempt: int) -> None:
+def _finish(peer: Peer, job: JobId, attempt: int) -> None:
     peer.do(partial(peer.engine.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
 def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     a.stopped = True
     cluster.run(15_000)
@@ -512,16 +518,16 @@ def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
 @pytest.mark.parametrize("again", [100, 10_000])
 def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> None:
     """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 10)
     assert a.answer is None
     a.stopped = True
     cluster.run(15_000)
     a.stopped = False
-    cluster.until(lambda: bool(a.told(Rejoined)))
+    cluster.until(lambda: bool(a.events_of(Rejoined)))
     cluster.run(again)
-    assert isinstance(a.hear(Enqueue("t", [(job, NO_PARAMS) for job in jobs])), Accepted)
+    assert isinstance(a.ask_and_wait(Enqueue("t", [(job, NO_PARAMS) for job in jobs])), Accepted)
     cluster.run(5_000)
     assert len(cluster.runs_of(jobs)) == 10
     assert a.outcomes(jobs) == {"succeeded": 10}
@@ -529,22 +535,22 @@ def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> No
 
 
 def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
-    cluster = formed("a", "b", "c", works_ms=20, specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=(TICK,))
     a = owner(cluster)
-    a.age_from_ms = cluster.now_ms
+    a.blocked_since_ms = cluster.now_ms
     cluster.run(15_000)
     others = [peer for peer in living(cluster) if peer is not a]
-    assert {peer.engine.owner for peer in others} <= {peer.life for peer in others}
-    assert not any(peer.told(PeerDied) for peer in others)
-    before = len(rounds(cluster))
+    assert {peer.engine.owner for peer in others} <= {peer.incarnation for peer in others}
+    assert not any(peer.events_of(PeerDied) for peer in others)
+    before = len(occurrences(cluster))
     cluster.run(3_000)
-    assert len(rounds(cluster)) >= before + 2  # scheduled runs continue
-    a.age_from_ms = None
+    assert len(occurrences(cluster)) >= before + 2  # scheduled runs continue
+    a.blocked_since_ms = None
     cluster.run(10_000)
     assert owner(cluster) is not a
-    assert a.life.rejoin_count == 0
-    assert max(rounds(cluster).values()) == 1
-    numbers = sorted(rounds(cluster))
+    assert a.incarnation.rejoin_count == 0
+    assert max(occurrences(cluster).values()) == 1
+    numbers = sorted(occurrences(cluster))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
 
 
@@ -553,9 +559,9 @@ def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
 
 @pytest.mark.parametrize("names", ["ab", "abcd"])
 def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
-    cluster = formed(*names, works_ms=30, specs=(TICK,))
+    cluster = form_cluster(*names, run_duration_ms=30, specs=(TICK,))
     half = names[: len(names) // 2]
-    cut_in_two(cluster, *half)
+    partition(cluster, *half)
     cluster.run(20_000)
     left, right = cluster.peers[half[0]], cluster.peers[names[-1]]
     assert left.engine.owner != right.engine.owner
@@ -565,16 +571,20 @@ def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
     assert isinstance(right.answer, Accepted)
     cluster.heal()
     cluster.run(90_000)
-    assert {tuple(peer.view) for peer in living(cluster)} == {tuple(names)}
+    assert {tuple(peer.member_names) for peer in living(cluster)} == {tuple(names)}
     one = owner(cluster)
     for peer in living(cluster):
         assert peer.outcomes(jobs) == {"succeeded": 70}
     began_ms = cluster.now_ms
     cluster.run(10_000)
-    ticks = [it.run.number for it in cluster.begun if it.run.header.task == "tick" and it.at_ms > began_ms]
+    ticks = [
+        started.run.number
+        for started in cluster.started_runs
+        if started.run.header.task == "tick" and started.at_ms > began_ms
+    ]
     assert 8 <= len(ticks) <= 10
     assert len(set(ticks)) == len(ticks)
-    status = one.hear(GetStatus())
+    status = one.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert len(status.schedules) == 1
     assert live_jobs(cluster) <= 1
@@ -583,10 +593,10 @@ def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
 @pytest.mark.parametrize("ahead_ms", [-20_000, 20_000])
 def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
     cluster = Cluster()
-    a, b = cluster.start("a", "b"), cluster.start("b", "a", ahead_ms=ahead_ms)
+    a, b = cluster.start("a", "b"), cluster.start("b", "a", clock_offset_ms=ahead_ms)
     cluster.cut("a", "b")
     for peer in (a, b):
-        peer.works_ms = 30
+        peer.run_duration_ms = 30
         peer.define(T, TICK)
     behind, ahead = (a, b) if ahead_ms > 0 else (b, a)
     behind.do(partial(behind.engine.set_capacity, 0))
@@ -595,21 +605,21 @@ def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
     (job,) = behind.engine.shards.delayed.shard.ready
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
-    before = len(cluster.begun)
+    before = len(cluster.started_runs)
     ahead.do(partial(ahead.engine.set_capacity, 0))  # or it could start that run before the schedules are merged
     cluster.heal()
     cluster.until(lambda: behind.engine.owner == ahead.engine.owner, 40_000)
     cluster.run(1_000)
     ahead.do(partial(ahead.engine.set_capacity, 4))
     cluster.run(15_000)
-    numbers = [it.run.number for it in cluster.begun[before:]]
+    numbers = [started.run.number for started in cluster.started_runs[before:]]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
     assert isinstance(behind.replies.get(ref), Refused)
 
 
 def test_same_job_id_on_both_partition_sides_runs_once() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=20)
-    cut_in_two(cluster, "a", "b")
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
+    partition(cluster, "a", "b")
     cluster.run(20_000)
     job = JobId(4711)
     for peer in (cluster.peers["a"], cluster.peers["d"]):
@@ -624,11 +634,11 @@ def test_same_job_id_on_both_partition_sides_runs_once() -> None:
 
 
 def test_long_jobs_run_at_most_twice_across_partition() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=40_000)
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=40_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 16)
     cluster.run(500)
-    cut_in_two(cluster, "a", "b")
+    partition(cluster, "a", "b")
     cluster.run(15_000)
     runs = len(cluster.runs_of(jobs))
     cluster.heal()
@@ -642,16 +652,16 @@ def test_long_jobs_run_at_most_twice_across_partition() -> None:
 
 @pytest.mark.parametrize("half", ["ab", "de", "ace"])
 def test_healing_partition_does_not_restart_running_jobs(half: str) -> None:
-    cluster = formed("a", "b", "c", "d", "e", works_ms=9_000)
-    cut_in_two(cluster, *half)
+    cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=9_000)
+    partition(cluster, *half)
     cluster.run(15_000)
     jobs = [job for peer in living(cluster) for job in peer.put("t", 4)]
     cluster.run(500)
-    assert {it.run.job for it in cluster.begun} == set(jobs)
+    assert {started.run.job for started in cluster.started_runs} == set(jobs)
     cluster.heal()
     cluster.run(15_000)
-    assert any(peer.told(Rejoined) for peer in living(cluster))
-    assert not cluster.repeats(jobs)
+    assert any(peer.events_of(Rejoined) for peer in living(cluster))
+    assert not cluster.repeated_jobs(jobs)
     assert living(cluster)[0].outcomes(jobs) == {"succeeded": 20}
     assert live_jobs(cluster) == 0
 
@@ -659,8 +669,8 @@ def test_healing_partition_does_not_restart_running_jobs(half: str) -> None:
 @pytest.mark.parametrize("first", [("a", "d"), ("b", "d"), ("b", "c")])
 def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[str, str]) -> None:
     """A shard may reach a member before its workers do, and its second move may be announced before its first."""
-    cluster = formed("a", "b", "c", "d", works_ms=9_000)
-    cut_in_two(cluster, "a", "c")
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=9_000)
+    partition(cluster, "a", "c")
     cluster.run(15_000)
     jobs = [job for peer in living(cluster) for job in peer.put("t", 3)]
     cluster.run(500)
@@ -668,7 +678,7 @@ def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[s
     cluster.run(300)
     cluster.heal()
     cluster.run(20_000)
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
     assert live_jobs(cluster) == 0
 
 
@@ -676,11 +686,11 @@ def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[s
 def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
     """The result may reach the new primary before the job does, or while the primary is not known."""
     rng = Random(seed)
-    cluster = formed("a", "b", "c", "d", "e")
-    cut_in_two(cluster, *rng.sample("abcde", rng.choice((2, 2, 3))))
+    cluster = form_cluster("a", "b", "c", "d", "e")
+    partition(cluster, *rng.sample("abcde", rng.choice((2, 2, 3))))
     cluster.run(15_000)
     for peer in living(cluster):
-        peer.works_ms = rng.randint(300, 2_500)
+        peer.run_duration_ms = rng.randint(300, 2_500)
     jobs: list[JobId] = []
     for _ in range(4):
         jobs += [job for peer in living(cluster) for job in peer.put("t", 2)]
@@ -691,13 +701,13 @@ def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
         cluster.run(rng.randint(10, 400))
     cluster.heal()
     cluster.run(20_000)
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
     assert live_jobs(cluster) == 0
 
 
 def test_broadcast_runs_once_per_target_while_partition_heals() -> None:
-    cluster = formed("a", "b", "c", "d", "e", works_ms=300)
-    cut_in_two(cluster, "a", "d")
+    cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=300)
+    partition(cluster, "a", "d")
     cluster.run(15_000)
     jobs = {peer.name: peer.put("all")[0] for peer in living(cluster) if peer.put("t", 6)}
     cluster.run(50)  # some child jobs are running, and others wait for a slot
@@ -705,44 +715,44 @@ def test_broadcast_runs_once_per_target_while_partition_heals() -> None:
     cluster.run(20_000)
     for name, job in jobs.items():
         side = "ad" if name in "ad" else "bce"
-        parts = [child_job_id(job, peer.life.node) for peer in living(cluster)]
-        assert sorted(it.peer for it in cluster.runs_of(parts)) == list(side)
+        parts = [child_job_id(job, peer.incarnation.node) for peer in living(cluster)]
+        assert sorted(started.peer for started in cluster.runs_of(parts)) == list(side)
 
 
 def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, b, _ = cluster.peers.values()
     jobs = a.put("t", 6)
     cluster.run(100)
     held = set(b.executing)
     assert held
     b.stopped = True
-    cluster.until(lambda: bool(a.told(PeerDied)), 20_000)
+    cluster.until(lambda: bool(a.events_of(PeerDied)), 20_000)
     cluster.run(1_000)
     b.stopped = False
     cluster.until(lambda: held.isdisjoint(b.executing), 5_000)
-    assert b.told(Rejoined)
+    assert b.events_of(Rejoined)
     assert a.outcomes(jobs, 200_000) == {"succeeded": 6}
 
 
 def test_schedule_can_be_stopped_again_after_partition_heals() -> None:
-    cluster = formed("a", "b", works_ms=20, specs=(TICK,))
+    cluster = form_cluster("a", "b", run_duration_ms=20, specs=(TICK,))
     a = cluster.peers["a"]
     cluster.cut("a", "b")
     cluster.run(20_000)
-    a.hear(StopTask("tick"))
+    a.ask_and_wait(StopTask("tick"))
     cluster.heal()
     cluster.run(60_000)
     one = owner(cluster)
-    one.hear(StopTask("tick"))
+    one.ask_and_wait(StopTask("tick"))
     cluster.run(2_000)
-    before = len(rounds(cluster))
+    before = len(occurrences(cluster))
     cluster.run(10_000)
-    assert len(rounds(cluster)) == before
+    assert len(occurrences(cluster)) == before
 
 
 def test_member_rejoining_three_times_loses_no_jobs() -> None:
-    cluster = formed("a", "b", "c", works_ms=200)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=200)
     jobs: list[JobId] = []
     for _ in range(3):
         for peer in living(cluster):
@@ -753,37 +763,37 @@ def test_member_rejoining_three_times_loses_no_jobs() -> None:
         cluster.peers["b"].stopped = False
         cluster.run(4_000)
     cluster.run(20_000)
-    assert cluster.peers["b"].life.rejoin_count == 3
+    assert cluster.peers["b"].incarnation.rejoin_count == 3
     for peer in living(cluster):
         assert peer.outcomes(jobs) == {"succeeded": 180}
     assert live_jobs(cluster) == 0
 
 
 def test_flapping_link_causes_no_failover() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=300)
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300)
     jobs: list[JobId] = []
     cluster.frames.clear()
     for _ in range(15):
-        cut_in_two(cluster, "a", "b")
+        partition(cluster, "a", "b")
         for peer in living(cluster):
             jobs += peer.put("t", 2)
         cluster.run(1_000)
         cluster.heal()
         cluster.run(1_000)
-    assert not any(peer.told(PeerDied) for peer in living(cluster))
-    assert not cluster.said(SyncMembers)
+    assert not any(peer.events_of(PeerDied) for peer in living(cluster))
+    assert not cluster.sent(SyncMembers)
     assert living(cluster)[0].outcomes(jobs) == {"succeeded": 120}
-    assert not cluster.repeats(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
     """The paused primary does not know that the member is dead, but the node that imports the job does."""
-    cluster = formed("a", "b", "c", works_ms=None)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a, b, c = cluster.peers.values()
-    whole = cluster.new_id()
-    a.ask(Enqueue("all", [(whole, NO_PARAMS)]))
+    broadcast_id = cluster.new_id()
+    a.ask(Enqueue("all", [(broadcast_id, NO_PARAMS)]))
     cluster.run(50)
-    part = child_job_id(whole, c.life.node)
+    part = child_job_id(broadcast_id, c.incarnation.node)
     dead = RunReport(part, 1, Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no")))
     c.do(partial(c.engine.handle_finished, [dead]))
     cluster.run(50)
@@ -803,21 +813,21 @@ def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
 @pytest.mark.parametrize("task", ["brief", "brief_all"])
 def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
-    cluster = formed("a", "b", "c", works_ms=20, specs=specs)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=specs)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))
-    b.age_from_ms = c.age_from_ms = cluster.now_ms  # they do not start their assignments yet
+    b.blocked_since_ms = c.blocked_since_ms = cluster.now_ms  # they do not start their assignments yet
     jobs = a.put(task, 5)
     cluster.run(300)
     a.stopped = True
-    b.age_from_ms = c.age_from_ms = None
+    b.blocked_since_ms = c.blocked_since_ms = None
     cluster.run(150_000)
-    begun = len(cluster.begun)
+    begun = len(cluster.started_runs)
     assert begun >= 5
     a.stopped = False
     cluster.run(15_000)
-    assert a.told(Rejoined)
-    assert len(cluster.begun) == begun
+    assert a.events_of(Rejoined)
+    assert len(cluster.started_runs) == begun
     assert live_jobs(cluster) == 0
     assert jobs
 
@@ -825,20 +835,20 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
 # --- duplicate imports ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("heir_is_lower", [True, False])
+@pytest.mark.parametrize("successor_is_lower", [True, False])
 @pytest.mark.parametrize("split_ms", [0, 20_000])
 def test_duplicate_import_ends_with_one_primary_per_job(
-    split_ms: int, heir_is_lower: bool, monkeypatch: pytest.MonkeyPatch
+    split_ms: int, successor_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
     monkeypatch.setattr(
         Draining, "_caught_up_backup", lambda self, log: None
     )  # choose the successor as an earlier release does
-    cluster = _heir_and_copy(heir_is_lower=heir_is_lower)
+    cluster = _cluster_with_separate_successor_and_backup(successor_is_lower=successor_is_lower)
     a, c, b = cluster.peers.values()
     busy = a.put("t", 8)
     cluster.run(50)
-    assert cluster.shares(busy) == {"a": 4, "c": 4}
+    assert cluster.runs_by_peer(busy) == {"a": 4, "c": 4}
     jobs = b.put("t", 60)
     cluster.run(50)
     assert not cluster.runs_of(jobs)
@@ -854,11 +864,11 @@ def test_duplicate_import_ends_with_one_primary_per_job(
     assert all(jobs[0] in peer.engine.shards.own.shard for peer in (a, c)) or not split_ms
     cluster.heal()
     cluster.until(lambda: live_jobs(cluster) == 60 + 8, 60_000)
-    assert a.view == c.view == ["a", "c"]
+    assert a.member_names == c.member_names == ["a", "c"]
     for peer in (a, c):
-        peer.works_ms = 50
+        peer.run_duration_ms = 50
         for job in list(peer.executing):
-            _end(peer, job, 1)
+            _finish(peer, job, 1)
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) == 60
     for peer in (a, c):
@@ -866,25 +876,25 @@ def test_duplicate_import_ends_with_one_primary_per_job(
     assert live_jobs(cluster) == 0
 
 
-def _heir_and_copy(*, heir_is_lower: bool) -> Cluster:
+def _cluster_with_separate_successor_and_backup(*, successor_is_lower: bool) -> Cluster:
     """Return a cluster of three in which `a` is the successor of `b`, and `c` is its backup."""
     cluster = Cluster()
-    for name, number in (("a", 1 if heir_is_lower else 9), ("c", 2), ("b", 5)):
+    for name, number in (("a", 1 if successor_is_lower else 9), ("c", 2), ("b", 5)):
         slots = 0 if name == "b" else 4
         peer = cluster.start(name, "a", slots=slots, disk=SimDisk(NodeId(number.to_bytes(16))))
-        peer.works_ms = 1_000_000
+        peer.run_duration_ms = 1_000_000
         peer.define(T)
         cluster.run(3_000)
     assert owner(cluster) is cluster.peers["a"]
     b, c = cluster.peers["b"], cluster.peers["c"]
-    cluster.until(lambda: list(b.engine.shards.own.backups) == [c.life])
+    cluster.until(lambda: list(b.engine.shards.own.backups) == [c.incarnation])
     return cluster
 
 
 def test_requests_to_leaving_owner_are_answered_before_it_exits() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
-    assert a.owns
+    assert a.is_owner
     left = a.ask(Leave(8_000))
     refs = [a.ask(Enqueue("t", [(cluster.new_id(), NO_PARAMS)], delay_ms=2_000)) for _ in range(3)]
     cluster.until(lambda: left in a.replies)
@@ -892,15 +902,15 @@ def test_requests_to_leaving_owner_are_answered_before_it_exits() -> None:
 
 
 def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a = cluster.peers["a"]
     client = Incarnation(NodeId(b"c" * 16), 1, 0)
 
-    def told(*said: Message) -> list[Message]:
+    def exchange(*replies: Message) -> list[Message]:
         sent: list[Message] = []
 
-        def hear(now_ms: int) -> list[Effect]:
-            effects = a.engine.receive(Frame(client, a.life, list(said)), now_ms)
+        def deliver(now_ms: int) -> list[Effect]:
+            effects = a.engine.receive(Frame(client, a.incarnation, list(replies)), now_ms)
             sent.extend(
                 message
                 for effect in effects
@@ -909,19 +919,19 @@ def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
             )
             return effects
 
-        a.do(hear)
+        a.do(deliver)
         return sent
 
-    assert [type(it) for it in told(Hello())] == [Welcome]
+    assert [type(item) for item in exchange(Hello())] == [Welcome]
     left = a.ask(Leave(8_000))
     cluster.run(100)
     assert left not in a.replies
     answers = [
-        it
-        for it in told(ClientRequest(1, Enqueue("t", [(cluster.new_id(), NO_PARAMS)])))
-        if isinstance(it, ClientResponse)
+        item
+        for item in exchange(ClientRequest(1, Enqueue("t", [(cluster.new_id(), NO_PARAMS)])))
+        if isinstance(item, ClientResponse)
     ]
-    refused = {it.ref: it.answer.reason for it in answers if isinstance(it.answer, Refused)}
+    refused = {item.ref: item.answer.reason for item in answers if isinstance(item.answer, Refused)}
     assert refused == {NOTIFICATION_REF: Refusal.LEAVING, 1: Refusal.LEAVING}
     cluster.until(lambda: left in a.replies, 1_000)
 
@@ -930,9 +940,9 @@ def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
 @pytest.mark.parametrize("slots", [1, 4])
 def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: int) -> None:
     """The survivor lacked capacity for both, and returned jobs to primaries that were already handing off."""
-    cluster = formed("a", "b", "c", works_ms=1, slots=0)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=1, slots=0)
     stays, *leave = cluster.peers.values()
-    cluster.way_ms = way_ms
+    cluster.latency_ms = way_ms
     jobs = [job for peer in leave for job in peer.put("t", 12)]
     cluster.run(500)
     stays.do(partial(stays.engine.set_capacity, slots))
@@ -944,61 +954,61 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: 
     for peer in leave:
         cluster.kill(peer.name)
     cluster.until(lambda: not stays.engine.shards.jobs_count, 1_000)
-    assert (len(cluster.runs_of(jobs)), cluster.repeats(jobs)) == (24, set())
+    assert (len(cluster.runs_of(jobs)), cluster.repeated_jobs(jobs)) == (24, set())
 
 
 # --- large shards -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("killed", ["none", "source", "successor"])
-@pytest.mark.parametrize("has_copy", [True, False])
+@pytest.mark.parametrize("has_replica", [True, False])
 def test_successor_serves_large_delayed_shard_only_when_complete(
-    killed: str, has_copy: bool, monkeypatch: pytest.MonkeyPatch
+    killed: str, has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 2_000)
-    cluster = formed("a", "b", "c", "d", limits=Limits(at_once_count=5, chunk_bytes=100))
-    giver = owner(cluster)
-    jobs = giver.put("t", 1_000, delay_ms=20_000)
+    cluster = form_cluster("a", "b", "c", "d", limits=Limits(at_once_count=5, chunk_bytes=100))
+    source = owner(cluster)
+    jobs = source.put("t", 1_000, delay_ms=20_000)
     cluster.run(500)
-    if not has_copy:
+    if not has_replica:
         for peer in living(cluster):
             for _, replica in peer.engine.replicas:
                 replica.has_all_results = False
-    ref = giver.ask(Leave(10_000))
-    heirs = [peer for peer in living(cluster) if peer is not giver]
-    cluster.until(lambda: any(list(transfer(peer).receiving) for peer in heirs))
-    (heir,) = (peer for peer in heirs if list(transfer(peer).receiving))
+    ref = source.ask(Leave(10_000))
+    successors = [peer for peer in living(cluster) if peer is not source]
+    cluster.until(lambda: any(list(handoffs(peer).receiving) for peer in successors))
+    (successor,) = (peer for peer in successors if list(handoffs(peer).receiving))
     cluster.run(2)
-    assert heir.engine.shards.delayed is None
+    assert successor.engine.shards.delayed is None
     if killed != "none":
-        cluster.kill((giver if killed == "source" else heir).name)
+        cluster.kill((source if killed == "source" else successor).name)
     if killed != "source":
-        cluster.until(lambda: ref in giver.replies, 12_000)
-        assert giver.replies[ref] == LeaveResult(0)
-        cluster.kill(giver.name)
+        cluster.until(lambda: ref in source.replies, 12_000)
+        assert source.replies[ref] == LeaveResult(0)
+        cluster.kill(source.name)
     cluster.run(60_000)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    assert not cluster.repeats(jobs)
+    assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
+    assert not cluster.repeated_jobs(jobs)
     assert not live_jobs(cluster)
 
 
-def transfer(peer: Peer) -> Handoffs:
+def handoffs(peer: Peer) -> Handoffs:
     return peer.engine._placement.handoffs
 
 
-@pytest.mark.parametrize("visits", [True, False])
-def test_recovery_node_receives_no_handoff(visits: bool) -> None:
-    cluster = formed("a", works_ms=5, disks=True)
-    home = cluster.peers["a"]
-    jobs = home.put("t", 5, delay_ms=60_000)
-    visitor = cluster.start("v", "a", slots=0, has_disk=True, visits=visits)
+@pytest.mark.parametrize("is_recovery_node", [True, False])
+def test_recovery_node_receives_no_handoff(is_recovery_node: bool) -> None:
+    cluster = form_cluster("a", run_duration_ms=5, disks=True)
+    primary = cluster.peers["a"]
+    jobs = primary.put("t", 5, delay_ms=60_000)
+    recovery_node = cluster.start("v", "a", slots=0, has_disk=True, is_recovery_node=is_recovery_node)
     cluster.run(3_000)
-    assert home.hear(Leave(10_000), 12_000) == LeaveResult(0)
+    assert primary.ask_and_wait(Leave(10_000), 12_000) == LeaveResult(0)
     cluster.run(1_000)
-    assert visitor.engine.shards.jobs_count == (0 if visits else len(jobs))
+    assert recovery_node.engine.shards.jobs_count == (0 if is_recovery_node else len(jobs))
     cluster.kill("a")
-    home = cluster.restart("a", "v")
-    home.works_ms = 5
-    home.define(T)
-    assert home.outcomes(jobs, 90_000) == {"succeeded": 5}
-    assert cluster.repeats(jobs) == set()
+    primary = cluster.restart("a", "v")
+    primary.run_duration_ms = 5
+    primary.define(T)
+    assert primary.outcomes(jobs, 90_000) == {"succeeded": 5}
+    assert cluster.repeated_jobs(jobs) == set()

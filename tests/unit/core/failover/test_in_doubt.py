@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.unit.cluster import Cluster, Peer, formed
+from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.core.failover.doubts import HANDOFF_WAIT_MS
 from zhero.core.schema.facts import JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
@@ -13,7 +13,7 @@ from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList
 from zhero.core.schema.values import JobId, JobState, MemberState, MemberUpdate
 
 
-def split(cluster: Cluster, *alone: str) -> None:
+def partition(cluster: Cluster, *alone: str) -> None:
     """Cut the given nodes off from all others."""
     for one in alone:
         for other in cluster.peers:
@@ -21,7 +21,7 @@ def split(cluster: Cluster, *alone: str) -> None:
                 cluster.cut(one, other)
 
 
-def busy(cluster: Cluster, *names: str) -> None:
+def remove_capacity(cluster: Cluster, *names: str) -> None:
     """Set the capacity of the given nodes to zero."""
     for name in names:
         peer = cluster.peers[name]
@@ -29,37 +29,37 @@ def busy(cluster: Cluster, *names: str) -> None:
     cluster.run(1_000)
 
 
-def free(cluster: Cluster) -> None:
+def restore_capacity(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
         peer.do(partial(peer.engine.set_capacity, 4))
 
 
 def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
     """Enqueue at-most-once jobs on `a` and isolate it. Return the node that takes them over, and the jobs."""
-    busy(cluster, *cluster.peers)
+    remove_capacity(cluster, *cluster.peers)
     jobs = cluster.peers["a"].put("once", count)
     cluster.run(500)
-    split(cluster, "a")
-    cluster.until(lambda: any(peer.told(JobsInDoubt) for peer in cluster.peers.values()), 60_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
-    free(cluster)
+    partition(cluster, "a")
+    cluster.until(lambda: any(peer.events_of(JobsInDoubt) for peer in cluster.peers.values()), 60_000)
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
+    restore_capacity(cluster)
     cluster.run(2_000)
-    return heir, jobs
+    return successor, jobs
 
 
 def state(peer: Peer, job: JobId) -> JobState | None:
     """Return the state that a lookup of the job reports."""
-    answer = peer.hear(FindJob(job))
+    answer = peer.ask_and_wait(FindJob(job))
     assert isinstance(answer, JobList)
     return answer.jobs[0].state if answer.jobs else None
 
 
 def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
-    heir, jobs = taken_over(cluster, 20)
-    assert heir.told(JobsInDoubt) == [JobsInDoubt("a", 20)]
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
+    successor, jobs = taken_over(cluster, 20)
+    assert successor.events_of(JobsInDoubt) == [JobsInDoubt("a", 20)]
     cluster.run(60_000)
-    assert {it.peer for it in cluster.runs_of(jobs)} == {"a"}
+    assert {started.peer for started in cluster.runs_of(jobs)} == {"a"}
     cluster.heal()
     cluster.run(60_000)
     assert len(cluster.runs_of(jobs)) == 20
@@ -68,72 +68,72 @@ def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
 
 
 def test_unstarted_jobs_in_doubt_run_after_primary_returns() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
-    busy(cluster, "a", "b", "c")
+    remove_capacity(cluster, "a", "b", "c")
     jobs = a.put("once", 20)
     cluster.run(500)
-    split(cluster, "a")
+    partition(cluster, "a")
     cluster.run(60_000)
     assert not cluster.runs_of(jobs)
     cluster.heal()
-    free(cluster)
+    restore_capacity(cluster)
     cluster.run(60_000)
     assert len(cluster.runs_of(jobs)) == 20
     assert a.outcomes(jobs) == {"succeeded": 20}
 
 
 def test_operator_can_retry_or_cancel_jobs_in_doubt() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
-    busy(cluster, "a", "b", "c")
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
+    remove_capacity(cluster, "a", "b", "c")
     one, other, third = cluster.peers["a"].put("once", 3)
     cluster.run(500)
     cluster.peers["a"].stopped = True  # as after a power failure: connects are not even refused
     cluster.run(60_000)
-    free(cluster)
+    restore_capacity(cluster)
     cluster.run(5_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
     assert not cluster.runs_of([one, other, third])
-    assert state(heir, one) is JobState.DOUBTFUL
-    assert heir.hear(RetryDeadLetter(one)) == ActionResult(True)
-    assert heir.hear(CancelJob(other)) == ActionResult(True)
+    assert state(successor, one) is JobState.DOUBTFUL
+    assert successor.ask_and_wait(RetryDeadLetter(one)) == ActionResult(True)
+    assert successor.ask_and_wait(CancelJob(other)) == ActionResult(True)
     cluster.run(1_000)
-    assert heir.outcomes([one, other]) == {"succeeded": 1, "cancelled": 1}
-    assert state(heir, third) is JobState.DOUBTFUL
+    assert successor.outcomes([one, other]) == {"succeeded": 1, "cancelled": 1}
+    assert state(successor, third) is JobState.DOUBTFUL
 
 
 def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
-    busy(cluster, "a", "b", "c")
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
+    remove_capacity(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)
     cluster.run(500)
     cluster.peers["a"].stopped = True
     cluster.run(60_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
-    free(cluster)
-    node = cluster.peers["a"].life.node
+    (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
+    restore_capacity(cluster)
+    node = cluster.peers["a"].incarnation.node
     cluster.peers["a"].running = False
     cluster.start("a", "b", "c", node=node)
     cluster.run(HANDOFF_WAIT_MS // 2)
-    assert state(heir, jobs[0]) is JobState.DOUBTFUL
+    assert state(successor, jobs[0]) is JobState.DOUBTFUL
     cluster.run(HANDOFF_WAIT_MS)
-    assert heir.outcomes(jobs) == {"lost": 3}
+    assert successor.outcomes(jobs) == {"lost": 3}
     assert not cluster.runs_of(jobs)
 
 
 def test_rejoin_does_not_count_as_confirmed_crash() -> None:
     """A process that rejoins may have started jobs while it was unreachable."""
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a, b = cluster.peers["a"], cluster.peers["b"]
-    before = a.life
+    before = a.incarnation
     dead = MemberUpdate(a.engine.me, MemberState.DEAD, 0, 1)
-    a.do(lambda now_ms: a.engine.receive(Frame(b.life, before, [MemberUpdates([dead])]), now_ms))
+    a.do(lambda now_ms: a.engine.receive(Frame(b.incarnation, before, [MemberUpdates([dead])]), now_ms))
     cluster.run(2_000)
-    assert a.life != before
-    roster = b.engine._member_list  # pyright: ignore[reportPrivateUsage]
-    assert before in roster.departed
-    assert not roster.has_stopped_for_certain(before)
-    last = a.life
+    assert a.incarnation != before
+    member_list = b.engine._member_list  # pyright: ignore[reportPrivateUsage]
+    assert before in member_list.departed
+    assert not member_list.has_stopped_for_certain(before)
+    last = a.incarnation
     cluster.kill("a")
     cluster.run(2_000)
-    assert roster.has_stopped_for_certain(last)
+    assert member_list.has_stopped_for_certain(last)

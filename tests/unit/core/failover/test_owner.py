@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, T, formed
+from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import PROFILES, Limits
@@ -22,7 +22,7 @@ from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, Membe
 
 def owners(cluster: Cluster) -> set[str]:
     """Return the names of the nodes that the running members consider the owner."""
-    names = {peer.life: name for name, peer in cluster.peers.items()}
+    names = {peer.incarnation: name for name, peer in cluster.peers.items()}
     living = [peer for peer in cluster.peers.values() if peer.running]
     return {"none" if peer.engine.owner is None else names[peer.engine.owner] for peer in living}
 
@@ -36,8 +36,8 @@ def term(peer: Peer) -> int:
 def test_single_node_is_owner_from_the_start() -> None:
     cluster = Cluster()
     a = cluster.start("a")
-    assert a.owns
-    assert [(fact.epoch, fact.is_self) for fact in a.told(OwnerChanged)] == [(1, True)]
+    assert a.is_owner
+    assert [(fact.epoch, fact.is_self) for fact in a.events_of(OwnerChanged)] == [(1, True)]
 
 
 def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
@@ -46,11 +46,11 @@ def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
     cluster.run(4_000)
     assert a.engine.owner is None
     cluster.run(2_000)  # past `solo_after_ms`
-    assert a.owns
+    assert a.is_owner
 
 
 def test_joining_nodes_do_not_change_the_owner() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     for name in "cde":
         cluster.start(name, "a")
         cluster.run(1_000)
@@ -70,7 +70,7 @@ def test_nodes_that_start_together_have_one_owner() -> None:
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
 def test_backup_replaces_dead_owner_with_next_term(names: str) -> None:
-    cluster = formed(*names)
+    cluster = form_cluster(*names)
     for number in range(2, len(names) + 1):
         (before,) = owners(cluster)
         cluster.kill(before)
@@ -81,7 +81,7 @@ def test_backup_replaces_dead_owner_with_next_term(names: str) -> None:
 
 
 def test_leaving_owner_hands_off_to_oldest_member() -> None:
-    cluster = formed("a", "b", "c", specs=(TICK,))
+    cluster = form_cluster("a", "b", "c", specs=(TICK,))
     a = cluster.peers["a"]
     ref = a.ask(Leave(5_000))
     cluster.until(lambda: ref in a.replies)
@@ -91,7 +91,7 @@ def test_leaving_owner_hands_off_to_oldest_member() -> None:
 
 
 def test_oldest_member_becomes_owner_when_no_replica_survives() -> None:
-    cluster = formed("a", "b", "c", "d")
+    cluster = form_cluster("a", "b", "c", "d")
     cluster.kill("a")
     cluster.kill("b")  # the owner and its only backup
     cluster.run(6_000)
@@ -103,7 +103,7 @@ def test_oldest_member_becomes_owner_when_no_replica_survives() -> None:
 
 
 def test_two_owners_merge_their_jobs_after_partition() -> None:
-    cluster = formed("a", "b", "c", "d")
+    cluster = form_cluster("a", "b", "c", "d")
     for one in "ab":
         for other in "cd":
             cluster.cut(one, other)
@@ -126,7 +126,7 @@ def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):
         peer = cluster.start(name, *([seed] if seed != name else []))
-        peer.works_ms = 10
+        peer.run_duration_ms = 10
         cluster.run(200)
         peer.define(T, TICK)
     cluster.run(5_000)
@@ -134,20 +134,20 @@ def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     a, c = cluster.peers["a"], cluster.peers["c"]
     a.do(lambda now_ms: a.engine.set_seeds(["tcp://c:1"], now_ms))
     cluster.run(40_000)
-    assert a.view == c.view
+    assert a.member_names == c.member_names
     assert len(owners(cluster)) == 1
     began_ms = cluster.now_ms
     cluster.run(10_000)
-    ticks = [it.run.number for it in cluster.begun if it.at_ms > began_ms]
+    ticks = [started.run.number for started in cluster.started_runs if started.at_ms > began_ms]
     assert len(set(ticks)) == len(ticks)
     assert 8 <= len(ticks) <= 10
 
 
 def test_joining_node_hands_its_delayed_jobs_to_owner() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     late = cluster.start("c")
     late.define(T)
-    assert late.owns
+    assert late.is_owner
     (job,) = late.put("t", delay_ms=40_000)
     late.do(lambda now_ms: late.engine.set_seeds(["tcp://a:1"], now_ms))
     cluster.run(35_000)
@@ -163,47 +163,49 @@ def test_new_member_learns_which_delayed_shards_were_merged() -> None:
     """When many nodes start together, a new member may know only the owner of a shard that no longer exists."""
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b")
-    (yields,) = (peer for peer in (a, b) if peer.life == max(a.life, b.life))
-    queue = yields.engine.shards.delayed
+    (loser,) = (peer for peer in (a, b) if peer.incarnation == max(a.incarnation, b.incarnation))
+    queue = loser.engine.shards.delayed
     assert queue is not None
     b.do(partial(b.engine.set_seeds, [a.engine.me.endpoint]))
-    cluster.until(lambda: yields.engine.shards.delayed is None)
+    cluster.until(lambda: loser.engine.shards.delayed is None)
     cluster.run(100)
     cluster.frames.clear()
     cluster.start("c", "a")
     cluster.run(100)
-    assert queue.id in [it.shard_id for it in cluster.said(ShardMoved) if isinstance(it, ShardMoved)]
+    assert queue.id in [
+        sent_message.shard_id for sent_message in cluster.sent(ShardMoved) if isinstance(sent_message, ShardMoved)
+    ]
 
 
 def test_backup_of_owner_is_next_oldest_member() -> None:
-    cluster = formed("a", "b", "c", "d")
+    cluster = form_cluster("a", "b", "c", "d")
     log = cluster.peers["a"].engine.shards.delayed
     assert log is not None
-    assert list(log.backups) == [cluster.peers["b"].life]
+    assert list(log.backups) == [cluster.peers["b"].incarnation]
     cluster.kill("b")
     cluster.run(4_000)
-    assert list(log.backups) == [cluster.peers["c"].life]
-    assert cluster.said(SnapshotChunk)
+    assert list(log.backups) == [cluster.peers["c"].incarnation]
+    assert cluster.sent(SnapshotChunk)
 
 
 def test_all_members_report_the_same_owner() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
-        status = peer.hear(GetStatus())
+        status = peer.ask_and_wait(GetStatus())
         assert isinstance(status, ClusterStatus)
-        assert [it.member.name for it in status.members if it.owner] == ["a"]
+        assert [status.member.name for status in status.members if status.owner] == ["a"]
 
 
-def hearer(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, ShardId], Ownership]:
+def ownership_with(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, ShardId], Ownership]:
     """Return the ownership state of a member that knows the given members and is not the owner."""
-    roster = MemberList(member(1))
-    for it in others:
-        roster.add(MemberUpdate(it, MemberState.ALIVE, 1, 1), 0)
+    member_list = MemberList(member(1))
+    for info in others:
+        member_list.add(MemberUpdate(info, MemberState.ALIVE, 1, 1), 0)
     moved: dict[ShardId, ShardId] = {}
-    shards = LocalShards(ShardLog(Shard("own", roster.local.incarnation, 1, Limits())))
-    roster.local.join_number = 9
-    majority = Majority(roster, PROFILES["lan"], Limits(), Outbox())
-    return roster, moved, Ownership(roster, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)
+    shards = LocalShards(ShardLog(Shard("own", member_list.local.incarnation, 1, Limits())))
+    member_list.local.join_number = 9
+    majority = Majority(member_list, PROFILES["lan"], Limits(), Outbox())
+    return member_list, moved, Ownership(member_list, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)
 
 
 def member(n: int) -> MemberInfo:
@@ -212,27 +214,27 @@ def member(n: int) -> MemberInfo:
 
 def test_late_announcement_from_former_owner_is_ignored() -> None:
     """Messages from two members arrive in any order, so the successor's announcement can come before the source's."""
-    gave, took = member(2), member(3)
-    _, moved, ownership = hearer(gave, took)
-    before, into = ShardId("delayed", gave.incarnation, 1), ShardId("delayed", took.incarnation, 1)
-    ownership.handle_announcement(took.incarnation, OwnerAnnouncement(into), 1)
+    source, successor = member(2), member(3)
+    _, moved, ownership = ownership_with(source, successor)
+    before, into = ShardId("delayed", source.incarnation, 1), ShardId("delayed", successor.incarnation, 1)
+    ownership.handle_announcement(successor.incarnation, OwnerAnnouncement(into), 1)
     moved[before] = into
     ownership.handle_shard_moved(before, into, 2)
     ownership.handle_announcement(
-        gave.incarnation, OwnerAnnouncement(before), 3
+        source.incarnation, OwnerAnnouncement(before), 3
     )  # this shard would otherwise win the comparison
-    assert ownership.owner == took.incarnation
+    assert ownership.owner == successor.incarnation
 
 
 def test_losing_owner_remains_owner_if_winner_dies_first() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
-    roster, _, ownership = hearer(best, other)
+    member_list, _, ownership = ownership_with(best, other)
     ownership.handle_announcement(best.incarnation, OwnerAnnouncement(ShardId("delayed", best.incarnation, 2)), 1)
     ownership.handle_announcement(other.incarnation, OwnerAnnouncement(ShardId("delayed", other.incarnation, 1)), 2)
     assert ownership.owner == best.incarnation
-    row = roster.get(best.incarnation)
-    assert row is not None
-    roster.remove(row, MemberState.DEAD, 3)
+    entry = member_list.get(best.incarnation)
+    assert entry is not None
+    member_list.remove(entry, MemberState.DEAD, 3)
     ownership.handle_member_removed(best.incarnation, 3)
     assert ownership.owner == other.incarnation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, formed
+from tests.unit.cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.draining import DEADLINE_EXTENSION_MS
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero.core.failover.takeover import Takeover
@@ -17,17 +17,17 @@ from zhero.core.schema.values import Status
 def block(cluster: Cluster, span_ms: int, *peers: Peer) -> None:
     """Block the event loops of the peers and let time pass. Their heartbeats continue."""
     for peer in peers:
-        peer.age_from_ms = cluster.now_ms
+        peer.blocked_since_ms = cluster.now_ms
     cluster.run(span_ms)
 
 
 def wake(*peers: Peer) -> None:
     for peer in peers:
-        peer.age_from_ms = None
+        peer.blocked_since_ms = None
 
 
 def test_superseded_owner_changes_nothing_before_verifying() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     (job,) = a.put("t", delay_ms=SUPERSEDE_AFTER_MS + 2_000)
     cluster.run(500)
@@ -36,16 +36,16 @@ def test_superseded_owner_changes_nothing_before_verifying() -> None:
     stale = a.engine.shards.delayed
     assert stale is not None
     assert job in stale.shard
-    decided: list[object] = []
-    stale.on_append = lambda number, entry: decided.append(entry)
+    appended: list[object] = []
+    stale.on_append = lambda number, entry: appended.append(entry)
     ref = a.ask(CancelJob(job))  # handled before the messages that arrived during the block
     wake(a)
     cluster.until(lambda: ref in a.replies)
     assert a.replies[ref] == ActionResult(False)
-    assert not [it for it in decided if isinstance(it, Done)]
+    assert not [appended_entry for appended_entry in appended if isinstance(appended_entry, Done)]
     cluster.run(2_000)
     assert a.engine.shards.delayed is None
-    answer = a.hear(AwaitResult(job))
+    answer = a.ask_and_wait(AwaitResult(job))
     assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
     assert len(cluster.runs_of([job])) == 1
@@ -53,7 +53,7 @@ def test_superseded_owner_changes_nothing_before_verifying() -> None:
 
 def test_unverified_owner_records_results_before_immediate_leave() -> None:
     """The owner verifies its ownership first. Otherwise the finished jobs would run again."""
-    cluster = formed("a", "b", "c", works_ms=1_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 6, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
@@ -62,54 +62,54 @@ def test_unverified_owner_records_results_before_immediate_leave() -> None:
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
     assert a.engine.shards.delayed.is_frozen
-    a.hear(Leave(0), DEADLINE_EXTENSION_MS)
+    a.ask_and_wait(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     cluster.run(30_000)
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_results_of_worker_leaving_during_owner_block_are_kept() -> None:
-    cluster = formed("a", "b", "c", works_ms=1_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 9, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
-    assert cluster.shares(jobs)["b"]
+    assert cluster.runs_by_peer(jobs)["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS, a)
-    b.hear(Leave(0))
+    b.ask_and_wait(Leave(0))
     cluster.kill("b")
     block(cluster, 500, a)
     wake(a)
     cluster.run(30_000)
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
     """The owner's verification waits for the blocked peer, and the owner must not leave before that (seed 416549)."""
-    cluster = formed("a", "b", "c", works_ms=1_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 9, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
     block(cluster, VERIFY_AFTER_PAUSE_MS, a, c)
-    b.hear(Leave(0))
+    b.ask_and_wait(Leave(0))
     cluster.kill("b")
     block(cluster, 500, a)
     wake(a)
     a.do(a.engine.tick)
-    a.hear(Leave(0), DEADLINE_EXTENSION_MS)
+    a.ask_and_wait(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     wake(c)
     cluster.run(30_000)
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 5, delay_ms=VERIFY_AFTER_PAUSE_MS + 3_000)
     cluster.run(500)
     log = a.engine.shards.delayed
     assert log is not None
-    name, receipts = log.id, {life: it.acked_index for life, it in log.backups.items()}
+    name, acks = log.id, {incarnation: backup_state.acked_index for incarnation, backup_state in log.backups.items()}
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     cluster.run(1)
@@ -117,14 +117,16 @@ def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
     cluster.run(500)
     assert not log.is_frozen
     assert log.id == name
-    assert {life: it.acked_index for life, it in log.backups.items()}.keys() == receipts.keys()
+    assert {
+        incarnation: backup_state.acked_index for incarnation, backup_state in log.backups.items()
+    }.keys() == acks.keys()
     cluster.run(5_000)
     assert a.outcomes(jobs) == {"succeeded": 5}
     assert len(cluster.runs_of(jobs)) == 5
 
 
 def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
@@ -141,13 +143,13 @@ def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
 
 def test_owner_resumes_with_new_term_if_successor_died() -> None:
     """The others believe that the old shard was merged, and would reject assignments under its id."""
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
     queue = a.engine.shards.delayed
     assert queue is not None
     name = queue.id
     block(cluster, SUPERSEDE_AFTER_MS + 5_000, a)
-    assert b.owns
+    assert b.is_owner
     block(cluster, 500, c)
     cluster.kill("b")
     cluster.run(2_000)
@@ -159,7 +161,7 @@ def test_owner_resumes_with_new_term_if_successor_died() -> None:
 
 
 def test_results_reported_during_verification_are_sent_again() -> None:
-    cluster = formed("a", "b", "c", works_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 12)
@@ -176,22 +178,22 @@ def test_results_reported_during_verification_are_sent_again() -> None:
 @pytest.mark.parametrize("sleeps_ms", [300, 8_000])
 def test_blocked_backup_reads_messages_before_superseding_owner(sleeps_ms: int) -> None:
     """The backup had started to supersede the owner, which has recovered in the meantime."""
-    cluster = formed("a", "b", "c", works_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     (job,) = a.put("t", delay_ms=30_000)
     cluster.run(500)
-    a.age_from_ms = cluster.now_ms
+    a.blocked_since_ms = cluster.now_ms
     cluster.until(lambda: _is_taking_over(b))
-    b.age_from_ms = cluster.now_ms
+    b.blocked_since_ms = cluster.now_ms
     wake(a)
     cluster.run(sleeps_ms)
     b.do(b.engine.tick)  # before it reads any message
     wake(b)
     cluster.run(5_000)
-    assert not [it for it in cluster.said(ShardMoved) if it.shard_id != it.into]
-    assert a.owns
+    assert not [sent_message for sent_message in cluster.sent(ShardMoved) if sent_message.shard_id != sent_message.into]
+    assert a.is_owner
     assert not b.engine.shards.delayed
-    assert a.hear(CancelJob(job)) == ActionResult(True)
+    assert a.ask_and_wait(CancelJob(job)) == ActionResult(True)
 
 
 def _is_taking_over(peer: Peer) -> bool:

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
-from tests.unit.journals import A, B, journal_of, slice_of
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.unit.journals import A, B, journal_of, shard_with_jobs
 from zhero.core.failover.rejoin import Rejoin
 from zhero.core.failover.returns import ReturnedShards
 from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
@@ -22,13 +22,13 @@ from zhero.core.schema.values import Incarnation, JobId, MemberInfo, NodeId, Sha
 from zhero.sim.surroundings.disk import SimDisk
 
 SLOW_MS = 60_000
-LITTLE = 1
+SMALL_DAMAGE_SEED = 1
 """A seed with which only a small part of a disk is damaged."""
 
 
 def start(cluster: Cluster, name: str, *seeds: str, disk: SimDisk | None = None, works_ms: int = 20) -> Peer:
     peer = cluster.start(name, *seeds, disk=disk) if disk is not None else cluster.restart(name, *seeds)
-    peer.works_ms = works_ms
+    peer.run_duration_ms = works_ms
     peer.define(T, ONCE, ALL)
     return peer
 
@@ -38,9 +38,9 @@ def crash(cluster: Cluster, *names: str) -> None:
         cluster.peers[name].running = False
 
 
-def home_with_less() -> tuple[Cluster, Peer, Peer, list[JobId]]:
+def restart_with_truncated_journal() -> tuple[Cluster, Peer, Peer, list[JobId]]:
     """Restart two nodes together, after the journal of `a` has lost 20 jobs that the replica on `b` still has."""
-    cluster = formed("a", "b", works_ms=None, disks=True)
+    cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     a = cluster.peers["a"]
     assert a.disk is not None
     a.disk.sync()
@@ -53,54 +53,57 @@ def home_with_less() -> tuple[Cluster, Peer, Peer, list[JobId]]:
     return cluster, a, b, jobs
 
 
-def homes(cluster: Cluster, jobs: list[JobId]) -> set[str]:
+def primaries(cluster: Cluster, jobs: list[JobId]) -> set[str]:
     """Return the names of the nodes that serve any of the jobs as primary."""
     return {
         peer.name
         for peer in cluster.peers.values()
-        if peer.running and any(not it.is_frozen and job in it.shard for it in peer.engine.shards for job in jobs)
+        if peer.running
+        and any(not shard_log.is_frozen and job in shard_log.shard for shard_log in peer.engine.shards for job in jobs)
     }
 
 
 def test_primaries_holding_each_others_longer_replica_do_not_deadlock() -> None:
     cluster = Cluster()
-    a = start(cluster, "a", "b", disk=journal_of(A, slice_of(A, 1, 1), slice_of(B, 11, 3)))
-    b = start(cluster, "b", "a", disk=journal_of(B, slice_of(B, 11, 1), slice_of(A, 1, 3)))
+    a = start(cluster, "a", "b", disk=journal_of(A, shard_with_jobs(A, 1, 1), shard_with_jobs(B, 11, 3)))
+    b = start(cluster, "b", "a", disk=journal_of(B, shard_with_jobs(B, 11, 1), shard_with_jobs(A, 1, 3)))
     jobs = [JobId(number) for number in (1, 2, 3, 11, 12, 13)]
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 6, 10_000)
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 6}
-    assert cluster.repeats(jobs) == set()
-    assert a.told(TakeoverCompleted) + b.told(TakeoverCompleted) == []
+    assert cluster.repeated_jobs(jobs) == set()
+    assert a.events_of(TakeoverCompleted) + b.events_of(TakeoverCompleted) == []
 
 
 def test_primary_recovers_lost_journal_entries_from_backup() -> None:
-    cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: homes(cluster, jobs) == {"a"}, 5_000)
-    assert b.told(TakeoverCompleted) == []
+    cluster, a, b, jobs = restart_with_truncated_journal()
+    cluster.until(lambda: primaries(cluster, jobs) == {"a"}, 5_000)
+    assert b.events_of(TakeoverCompleted) == []
     assert a.engine.shards.jobs_count == 20
     crash(cluster, "a", "b")
-    cluster.begun.clear()
+    cluster.started_runs.clear()
     for name in "ab":
         start(cluster, name, *"ab".replace(name, ""))
     assert cluster.peers["b"].outcomes(jobs, 60_000) == {"succeeded": 20}  # the jobs are in the journal of `a`
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_backup_keeps_replica_until_primary_has_journaled_it() -> None:
-    cluster, a, b, jobs = home_with_less()
-    a.writes = False
-    cluster.until(lambda: any(jobs[0] in it.shard for it in a.engine.shards), 5_000)
+    cluster, a, b, jobs = restart_with_truncated_journal()
+    a.can_write = False
+    cluster.until(lambda: any(jobs[0] in shard_log.shard for shard_log in a.engine.shards), 5_000)
     cluster.run(1_000)
     cluster.kill("a")
-    b.works_ms = 20
+    b.run_duration_ms = 20
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
 def test_primary_dying_before_it_resumes_is_taken_over() -> None:
-    cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: any(isinstance(it, HandoffChunk) for it in cluster.said(HandoffChunk)), 5_000)
+    cluster, a, b, jobs = restart_with_truncated_journal()
+    cluster.until(
+        lambda: any(isinstance(sent_message, HandoffChunk) for sent_message in cluster.sent(HandoffChunk)), 5_000
+    )
     cluster.kill("a")
-    b.works_ms = 20
+    b.run_duration_ms = 20
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
     assert a.runs == []
 
@@ -110,38 +113,40 @@ def test_old_release_primary_ignoring_returned_replica_is_taken_over(
 ) -> None:
     monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
     monkeypatch.setattr(Rejoin, "claim_shard", lambda *args: False)
-    cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: homes(cluster, jobs) == {"b"}, RETURN_TIMEOUT_MS + 5_000)
-    assert len(b.told(TakeoverCompleted)) == 1
-    a.works_ms = b.works_ms = 20
+    cluster, a, b, jobs = restart_with_truncated_journal()
+    cluster.until(lambda: primaries(cluster, jobs) == {"b"}, RETURN_TIMEOUT_MS + 5_000)
+    assert len(b.events_of(TakeoverCompleted)) == 1
+    a.run_duration_ms = b.run_duration_ms = 20
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
 def test_old_release_backup_takes_over_instead_of_returning_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Takeover, "_return_replica", lambda self, shard_id, home, now_ms: self.start(shard_id, now_ms))
-    cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: homes(cluster, jobs) == {"b"}, 10_000)
-    a.works_ms = b.works_ms = 20
+    monkeypatch.setattr(
+        Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
+    )
+    cluster, a, b, jobs = restart_with_truncated_journal()
+    cluster.until(lambda: primaries(cluster, jobs) == {"b"}, 10_000)
+    a.run_duration_ms = b.run_duration_ms = 20
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
-    cluster = formed("a", "b", "c", works_ms=None, limits=Limits(backups=2), disks=True)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=None, limits=Limits(backups=2), disks=True)
     jobs = cluster.peers["a"].put("t", 20)
     cluster.run(200)
     crash(cluster, "a", "b", "c")
     b = start(cluster, "b", "a", works_ms=1_000)
     cluster.run(8_000)
     a = start(cluster, "a", "b", works_ms=1_000)
-    cluster.until(lambda: homes(cluster, jobs) == {"a"}, 4_000)  # `a` stops waiting for `c` when `b` does
+    cluster.until(lambda: primaries(cluster, jobs) == {"a"}, 4_000)  # `a` stops waiting for `c` when `b` does
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-    assert [fact for fact in b.told(TakeoverCompleted) if fact.jobs] == []
-    assert cluster.repeats(jobs) == set()
+    assert [fact for fact in b.events_of(TakeoverCompleted) if fact.jobs] == []
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
-    cluster = formed("a", "b", works_ms=None, disks=True)
+    cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     a, b = cluster.peers.values()
     jobs: list[JobId] = []
     for _ in range(30):
@@ -149,40 +154,40 @@ def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
         cluster.run(5)
     cluster.run(200)
     cluster.kill("a")
-    cluster.until(lambda: homes(cluster, jobs) == {"b"}, 20_000)
+    cluster.until(lambda: primaries(cluster, jobs) == {"b"}, 20_000)
     cluster.run(200)
     crash(cluster, "b")
     for number, peer in enumerate((a, b)):
         assert peer.disk is not None
-        peer.disk.corrupt(Random(LITTLE), NodeId(bytes([100 + number]) * 16))
+        peer.disk.corrupt(Random(SMALL_DAMAGE_SEED), NodeId(bytes([100 + number]) * 16))
     a, b = start(cluster, "a", "b", works_ms=SLOW_MS), start(cluster, "b", "a", works_ms=SLOW_MS)
     cluster.run(20_000)
-    assert len(homes(cluster, jobs)) == 1
+    assert len(primaries(cluster, jobs)) == 1
     assert a.engine.shards.jobs_count + b.engine.shards.jobs_count >= 25
 
 
-def returned(pieces: list[HandoffChunk]) -> ReturnedShards:
+def returned(chunks: list[HandoffChunk]) -> ReturnedShards:
     """Return the state of a node that has received these chunks."""
-    returns = ReturnedShards(MemberList(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
-    for piece in pieces:
-        returns.handle_chunk(B, piece)
+    returns = ReturnedShards(MemberList(MemberInfo(next_boot(A), "a", "", 1, "0")), Limits())
+    for chunk in chunks:
+        returns.handle_chunk(B, chunk)
     return returns
 
 
-def replace_boot(life: Incarnation) -> Incarnation:
-    return Incarnation(life.node, life.boot + 1, 0)
+def next_boot(incarnation: Incarnation) -> Incarnation:
+    return Incarnation(incarnation.node, incarnation.boot + 1, 0)
 
 
 def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
-    shard, shard_id = slice_of(A, 1, 3), ShardId("own", A, 1)
-    piece = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
-    last = replace(piece, chunk=export_schedules(shard), last=True)
-    assert returned([piece]).pop(shard_id) is None
-    whole = returned([piece, last]).pop(shard_id)
-    assert whole is not None
-    assert (whole.last_index, [it.jobs for it in whole.chunks]) == (3, [[1, 2, 3], []])
-    assert returned([piece, last]).pop(ShardId("own", B, 1)) is None
+    shard, shard_id = shard_with_jobs(A, 1, 3), ShardId("own", A, 1)
+    chunk = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
+    last = replace(chunk, chunk=export_schedules(shard), last=True)
+    assert returned([chunk]).pop(shard_id) is None
+    complete = returned([chunk, last]).pop(shard_id)
+    assert complete is not None
+    assert (complete.last_index, [stored_chunk.jobs for stored_chunk in complete.chunks]) == (3, [[1, 2, 3], []])
+    assert returned([chunk, last]).pop(ShardId("own", B, 1)) is None
     with pytest.raises(Exception, match="already in this shard"):
-        returned([piece, piece, last])
+        returned([chunk, chunk, last])
     with pytest.raises(ValueError, match="do not form a valid shard"):
-        returned([piece, replace(last, last_index=-1)])
+        returned([chunk, replace(last, last_index=-1)])

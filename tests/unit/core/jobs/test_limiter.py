@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import Begun, Cluster, T, formed
-from tests.unit.test_recovery import back, crash
+from tests.unit.cluster import Cluster, StartedRun, T, form_cluster
+from tests.unit.test_recovery import crash, restart
 from zhero.codec.values import encode
 from zhero.core.journal import writer
 from zhero.core.schema.effects import Start
@@ -23,38 +23,38 @@ THREE = TaskSpec("three", limits=(LimitSpec("three()", running=3),))
 WORKS_MS = 20
 
 
-def limited(*specs: TaskSpec, names: str = "abc", works_ms: int = WORKS_MS) -> Cluster:
-    cluster = formed(*names, works_ms=works_ms)
+def cluster_with(*specs: TaskSpec, names: str = "abc", works_ms: int = WORKS_MS) -> Cluster:
+    cluster = form_cluster(*names, run_duration_ms=works_ms)
     for peer in cluster.peers.values():
         peer.define(T, *specs)
     cluster.run(1_000)
     return cluster
 
 
-def of(customer: int) -> bytes:
+def params_for(customer: int) -> bytes:
     return encode({"customer": customer}, "params")
 
 
-def most_at_once(begun: Iterable[Begun], works_ms: int = WORKS_MS) -> int:
+def max_concurrency(started: Iterable[StartedRun], works_ms: int = WORKS_MS) -> int:
     """Return the largest number of these runs that were in progress at the same time."""
-    at_once = most = 0
-    changes = [change for it in begun for change in ((it.at_ms, 1), (it.at_ms + works_ms, -1))]
+    running = maximum = 0
+    changes = [change for item in started for change in ((item.at_ms, 1), (item.at_ms + works_ms, -1))]
     for _, change in sorted(changes):
-        at_once += change
-        most = max(most, at_once)
-    return most
+        running += change
+        maximum = max(maximum, running)
+    return maximum
 
 
 def test_concurrency_limit_is_cluster_wide() -> None:
-    cluster = limited(THREE)
+    cluster = cluster_with(THREE)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("three", 20)]
     assert cluster.peers["a"].outcomes(jobs) == {"succeeded": 60}
-    assert most_at_once(cluster.runs_of(jobs)) == 3
-    assert not cluster.repeats(jobs)
+    assert max_concurrency(cluster.runs_of(jobs)) == 3
+    assert not cluster.repeated_jobs(jobs)
 
 
 def test_blocked_jobs_do_not_delay_other_tasks() -> None:
-    cluster = limited(THREE, works_ms=1_000)
+    cluster = cluster_with(THREE, works_ms=1_000)
     waiting = cluster.peers["a"].put("three", 500)
     cluster.run(50)
     others = cluster.peers["a"].put("t", 3)
@@ -64,113 +64,113 @@ def test_blocked_jobs_do_not_delay_other_tasks() -> None:
 
 
 def test_each_argument_value_has_its_own_limit() -> None:
-    each = LimitSpec("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
-    cluster = limited(TaskSpec("sync", limits=(each,)))
+    per_customer = LimitSpec("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
+    cluster = cluster_with(TaskSpec("sync", limits=(per_customer,)))
     peer = cluster.peers["b"]
-    jobs = {customer: [peer.put("sync", params=of(customer))[0] for _ in range(10)] for customer in range(5)}
+    jobs = {customer: [peer.put("sync", params=params_for(customer))[0] for _ in range(10)] for customer in range(5)}
     no_params = peer.put("sync", 10)
-    assert peer.outcomes([*no_params, *[job for its in jobs.values() for job in its]]) == {"succeeded": 60}
-    for its in jobs.values():
-        assert most_at_once(cluster.runs_of(its)) == 1
-    assert most_at_once(cluster.runs_of([*no_params, *jobs[0]])) == 1  # an omitted argument counts as its default
-    assert most_at_once(cluster.runs_of([job for its in jobs.values() for job in its])) == 5
+    assert peer.outcomes([*no_params, *[job for group in jobs.values() for job in group]]) == {"succeeded": 60}
+    for group in jobs.values():
+        assert max_concurrency(cluster.runs_of(group)) == 1
+    assert max_concurrency(cluster.runs_of([*no_params, *jobs[0]])) == 1  # an omitted argument counts as its default
+    assert max_concurrency(cluster.runs_of([job for group in jobs.values() for job in group])) == 5
 
 
 def test_flood_from_one_customer_does_not_starve_others() -> None:
     limits = LimitSpec("all", running=2), LimitSpec("sync(customer)", running=2, by="customer")
-    cluster = limited(TaskSpec("sync", limits=limits))
-    flood = cluster.peers["a"].put("sync", 100, params=of(1))
+    cluster = cluster_with(TaskSpec("sync", limits=limits))
+    flood = cluster.peers["a"].put("sync", 100, params=params_for(1))
     cluster.run(30)
-    few = cluster.peers["a"].put("sync", 3, params=of(2))
+    few = cluster.peers["a"].put("sync", 3, params=params_for(2))
     cluster.until(lambda: len(cluster.runs_of(few)) == 3)
     assert len(cluster.runs_of(flood)) < 15
     cluster.peers["a"].outcomes(flood, 60_000)
-    assert most_at_once(cluster.runs_of([*flood, *few])) == 2
+    assert max_concurrency(cluster.runs_of([*flood, *few])) == 2
 
 
 def test_paused_task_takes_no_permits_of_a_shared_limit() -> None:
     shared = LimitSpec("stripe", running=2)
     charge, refund = (TaskSpec(name, limits=(shared,)) for name in ("charge", "refund"))
-    cluster = limited(charge, refund)
+    cluster = cluster_with(charge, refund)
     peer = cluster.peers["a"]
-    assert peer.hear(PauseJobs("charge")) == ActionResult(True)
+    assert peer.ask_and_wait(PauseJobs("charge")) == ActionResult(True)
     paused = peer.put("charge", 20)
     cluster.run(50)
     free = peer.put("refund", 20)
     assert peer.outcomes(free) == {"succeeded": 20}
     assert cluster.runs_of(paused) == []
     free += peer.put("refund", 20)
-    assert peer.hear(PauseJobs("charge", is_lifted=True)) == ActionResult(True)
+    assert peer.ask_and_wait(PauseJobs("charge", is_lifted=True)) == ActionResult(True)
     assert peer.outcomes([*paused, *free]) == {"succeeded": 60}
-    assert most_at_once(cluster.runs_of([*paused, *free])) == 2
+    assert max_concurrency(cluster.runs_of([*paused, *free])) == 2
 
 
 def test_several_limits_apply_together() -> None:
     limits = LimitSpec("a", running=3), LimitSpec("b", running=2, by="customer"), LimitSpec("c", running=4)
-    cluster = limited(TaskSpec("sync", limits=limits), TaskSpec("other", limits=limits[2:]))
+    cluster = cluster_with(TaskSpec("sync", limits=limits), TaskSpec("other", limits=limits[2:]))
     peer = cluster.peers["c"]
-    jobs = {customer: peer.put("sync", 15, params=of(customer)) for customer in range(2)}
+    jobs = {customer: peer.put("sync", 15, params=params_for(customer)) for customer in range(2)}
     others = peer.put("other", 30)
-    all_of_one = [job for its in jobs.values() for job in its]
-    assert peer.outcomes([*all_of_one, *others]) == {"succeeded": 60}
-    assert [most_at_once(cluster.runs_of(its)) for its in jobs.values()] == [2] * 2
-    assert most_at_once(cluster.runs_of(all_of_one)) == 3
-    assert most_at_once(cluster.runs_of([*all_of_one, *others])) == 4
+    sync_jobs = [job for group in jobs.values() for job in group]
+    assert peer.outcomes([*sync_jobs, *others]) == {"succeeded": 60}
+    assert [max_concurrency(cluster.runs_of(group)) for group in jobs.values()] == [2] * 2
+    assert max_concurrency(cluster.runs_of(sync_jobs)) == 3
+    assert max_concurrency(cluster.runs_of([*sync_jobs, *others])) == 4
 
 
 def test_cancelled_job_releases_its_permit() -> None:
-    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", running=1),)), works_ms=500)
+    cluster = cluster_with(TaskSpec("one", limits=(LimitSpec("one()", running=1),)), works_ms=500)
     peer = cluster.peers["a"]
     jobs = [peer.put("one")[0] for _ in range(4)]
     cluster.run(50)
-    assert peer.hear(CancelJob(jobs[1])) == ActionResult(True)  # a waiting job
-    assert peer.hear(CancelJob(jobs[0])) == ActionResult(True)  # the running job
+    assert peer.ask_and_wait(CancelJob(jobs[1])) == ActionResult(True)  # a waiting job
+    assert peer.ask_and_wait(CancelJob(jobs[0])) == ActionResult(True)  # the running job
     cluster.run(50)
-    assert [it.run.job for it in cluster.runs_of(jobs)] == [jobs[0], jobs[2]]
+    assert [item.run.job for item in cluster.runs_of(jobs)] == [jobs[0], jobs[2]]
     assert peer.outcomes(jobs) == {"cancelled": 2, "succeeded": 2}
 
 
-@pytest.mark.parametrize("dies", ["owner", "other"])
-def test_permits_of_a_dead_member_are_released(dies: str) -> None:
-    cluster = limited(THREE, works_ms=200)
-    owner = next(name for name, peer in cluster.peers.items() if peer.owns)
-    victim = owner if dies == "owner" else next(name for name in cluster.peers if name != owner)
-    stays = next(peer for name, peer in cluster.peers.items() if name != victim)
-    jobs = stays.put("three", 30)
-    cluster.until(lambda: any(it.peer == victim for it in cluster.runs_of(jobs)))
+@pytest.mark.parametrize("victim_role", ["owner", "other"])
+def test_permits_of_a_dead_member_are_released(victim_role: str) -> None:
+    cluster = cluster_with(THREE, works_ms=200)
+    owner = next(name for name, peer in cluster.peers.items() if peer.is_owner)
+    victim = owner if victim_role == "owner" else next(name for name in cluster.peers if name != owner)
+    survivor = next(peer for name, peer in cluster.peers.items() if name != victim)
+    jobs = survivor.put("three", 30)
+    cluster.until(lambda: any(item.peer == victim for item in cluster.runs_of(jobs)))
     cluster.kill(victim)
-    assert stays.outcomes(jobs, 60_000) == {"succeeded": 30}
-    lived = [it for it in cluster.runs_of(jobs) if it.peer != victim]
-    assert most_at_once(lived, 200) == 3
+    assert survivor.outcomes(jobs, 60_000) == {"succeeded": 30}
+    surviving_runs = [item for item in cluster.runs_of(jobs) if item.peer != victim]
+    assert max_concurrency(surviving_runs, 200) == 3
 
 
 def test_new_owner_counts_jobs_that_are_already_running() -> None:
-    cluster = limited(THREE, works_ms=3_000)
-    owner = next(peer for peer in cluster.peers.values() if peer.owns)
+    cluster = cluster_with(THREE, works_ms=3_000)
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     jobs = owner.put("three", 12)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 3)
     owner.ask(Leave(60_000))
-    stays = next(peer for peer in cluster.peers.values() if peer is not owner)
-    cluster.until(lambda: stays.engine.owner not in (None, owner.life))
-    assert stays.outcomes(jobs, 60_000) == {"succeeded": 12}
-    assert most_at_once(cluster.runs_of(jobs), 3_000) == 3
+    survivor = next(peer for peer in cluster.peers.values() if peer is not owner)
+    cluster.until(lambda: survivor.engine.owner not in (None, owner.incarnation))
+    assert survivor.outcomes(jobs, 60_000) == {"succeeded": 12}
+    assert max_concurrency(cluster.runs_of(jobs), 3_000) == 3
 
 
-def _one_after_another(cluster: Cluster, jobs: list[JobId]) -> bool:
-    return [it.run.job for it in cluster.runs_of(jobs)] == jobs
+def _ran_in_order(cluster: Cluster, jobs: list[JobId]) -> bool:
+    return [item.run.job for item in cluster.runs_of(jobs)] == jobs
 
 
 def test_limited_jobs_run_in_fifo_order() -> None:
-    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", running=1),)))
+    cluster = cluster_with(TaskSpec("one", limits=(LimitSpec("one()", running=1),)))
     jobs = [job for _ in range(5) for job in cluster.peers["b"].put("one", 3)]
     assert isinstance(cluster.peers["b"].answer, Accepted) or cluster.run(50) is None
     cluster.peers["b"].outcomes(jobs)
-    assert _one_after_another(cluster, jobs)
-    assert Counter(it.run.attempt for it in cluster.runs_of(jobs)) == {1: 15}
+    assert _ran_in_order(cluster, jobs)
+    assert Counter(item.run.attempt for item in cluster.runs_of(jobs)) == {1: 15}
 
 
 def test_changed_limit_applies_to_waiting_jobs() -> None:
-    cluster = limited(THREE, works_ms=100)
+    cluster = cluster_with(THREE, works_ms=100)
     jobs = cluster.peers["a"].put("three", 100)
     cluster.run(250)
     before = len(cluster.runs_of(jobs))
@@ -178,16 +178,16 @@ def test_changed_limit_applies_to_waiting_jobs() -> None:
         peer.define(T, TaskSpec("three", limits=(LimitSpec("three()", running=7),)))
     cluster.peers["a"].outcomes(jobs)
     assert before <= 9
-    assert most_at_once(cluster.runs_of(jobs)[:before], 100) == 3
-    assert most_at_once(cluster.runs_of(jobs), 100) == 7
+    assert max_concurrency(cluster.runs_of(jobs)[:before], 100) == 3
+    assert max_concurrency(cluster.runs_of(jobs), 100) == 7
 
 
 def test_status_counts_jobs_blocked_by_each_limit() -> None:
-    cluster = limited(THREE, works_ms=1_000)
+    cluster = cluster_with(THREE, works_ms=1_000)
     cluster.peers["a"].put("three", 10)
     cluster.run(100)
     for peer in cluster.peers.values():
-        status = peer.hear(GetStatus())
+        status = peer.ask_and_wait(GetStatus())
         assert isinstance(status, ClusterStatus)
         assert status.limited == {"three()": 7}
 
@@ -200,9 +200,12 @@ def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
         TaskSpec("sync", limits=(LimitSpec("sync(customer)", 1, "customer", in_order=True),)),
         capacity=10,
     )
-    first, second, third = [node.enqueue("sync", params=of(1))[0] for _ in range(3)]
-    (other,) = node.enqueue("sync", params=of(2))
-    assert [it.job for effect in node.all_effects if isinstance(effect, Start) for it in effect.runs] == [first, other]
+    first, second, third = [node.enqueue("sync", params=params_for(1))[0] for _ in range(3)]
+    (other,) = node.enqueue("sync", params=params_for(2))
+    assert [item.job for effect in node.all_effects if isinstance(effect, Start) for item in effect.runs] == [
+        first,
+        other,
+    ]
     node.finished(first, Disposition.RETRY, delay_ms=1_000)
     assert node.starts == []
     node.finished(other)
@@ -216,36 +219,36 @@ def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
 
 
 def test_order_holds_when_members_die() -> None:
-    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", 1, in_order=True),)), works_ms=100)
+    cluster = cluster_with(TaskSpec("one", limits=(LimitSpec("one()", 1, in_order=True),)), works_ms=100)
     jobs = [job for _ in range(10) for job in cluster.peers["a"].put("one", 3)]
     for name in ("b", "c"):
-        cluster.until(lambda name=name: bool(cluster.begun) and cluster.begun[-1].peer == name)
+        cluster.until(lambda name=name: bool(cluster.started_runs) and cluster.started_runs[-1].peer == name)
         cluster.kill(name)
     cluster.peers["a"].outcomes(jobs, 60_000)
-    assert list(dict.fromkeys(it.run.job for it in cluster.runs_of(jobs))) == jobs
+    assert list(dict.fromkeys(item.run.job for item in cluster.runs_of(jobs))) == jobs
 
 
 # --- rate limits ------------------------------------------------------------------------------------------------------
 
 
-def most_in(begun: Iterable[Begun], span_ms: int) -> int:
+def max_starts_within(started: Iterable[StartedRun], window_ms: int) -> int:
     """Return the largest number of these runs that started within any window of the given length."""
-    instants = sorted(it.at_ms for it in begun)
-    return max(sum(at_ms <= it < at_ms + span_ms for it in instants) for at_ms in instants)
+    start_times = sorted(item.at_ms for item in started)
+    return max(sum(at_ms <= item < at_ms + window_ms for item in start_times) for at_ms in start_times)
 
 
 def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
-    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)))
+    cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("call", 100)]
-    begun_ms = cluster.now_ms
+    started_at_ms = cluster.now_ms
     cluster.peers["a"].outcomes(jobs, 20_000)
     runs = cluster.runs_of(jobs)
-    assert most_in(runs, 1_000) <= 50
-    assert runs[-1].at_ms - begun_ms < 300 * 1_000 / 48
+    assert max_starts_within(runs, 1_000) <= 50
+    assert runs[-1].at_ms - started_at_ms < 300 * 1_000 / 48
 
 
 def test_burst_starts_together_and_then_the_rate_applies() -> None:
-    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=10, per_ms=1_000, burst=5),)))
+    cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=10, per_ms=1_000, burst=5),)))
     jobs = cluster.peers["a"].put("call", 20)
     cluster.run(50)
     assert len(cluster.runs_of(jobs)) == 5
@@ -283,18 +286,18 @@ def test_retry_counts_against_the_rate_limit() -> None:
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
 def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leaves: bool) -> None:
-    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
+    cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)
     for count in (2, starts + 2):
         cluster.until(lambda count=count: len(cluster.runs_of(jobs)) >= count, 60_000)
-        owner = next(peer for peer in cluster.peers.values() if peer.running and peer.owns)
+        owner = next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
         if leaves:
             owner.ask(Leave(5_000))
-            cluster.until(lambda owner=owner: not owner.owns)
+            cluster.until(lambda owner=owner: not owner.is_owner)
         cluster.kill(owner.name)
-    stays = next(peer for peer in cluster.peers.values() if peer.running)
-    stays.outcomes(jobs, 100_000)
-    assert most_in(cluster.runs_of(jobs), per_ms) <= starts
+    survivor = next(peer for peer in cluster.peers.values() if peer.running)
+    survivor.outcomes(jobs, 100_000)
+    assert max_starts_within(cluster.runs_of(jobs), per_ms) <= starts
 
 
 def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
@@ -308,29 +311,29 @@ def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
     node.tick(29_900)
     assert node.starts == []
     node.tick(101)
-    begun = node.started_jobs
-    while len(begun) < 3:
+    started = node.started_jobs
+    while len(started) < 3:
         node.tick_until_due()
-        begun += node.started_jobs
-    assert {*begun} == {job, *jobs}
+        started += node.started_jobs
+    assert {*started} == {job, *jobs}
     assert (node.runs[job].attempt, node.runs[job].tries) == (2, 1)
 
 
 def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
     node = Node(TaskSpec("sync", limits=(LimitSpec("sync(customer)", 2, "customer"),)), capacity=9)
-    (job,) = node.enqueue("sync", params=of(1))
+    (job,) = node.enqueue("sync", params=params_for(1))
     node.report(replace(node.make_report(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
-    same, other = node.enqueue("sync", params=of(1)), node.enqueue("sync", params=of(2))
+    same, other = node.enqueue("sync", params=params_for(1)), node.enqueue("sync", params=params_for(2))
     assert [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs] == [job, *other]
     node.tick(5_001)
     assert {*node.started_jobs} == {job, *same}
 
 
 def test_blocked_limit_survives_failover() -> None:
-    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
-    owner = next(peer for peer in cluster.peers.values() if peer.owns)
-    stays = next(peer for peer in cluster.peers.values() if not peer.owns)
-    (job,) = stays.put("call")
+    cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    survivor = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    (job,) = survivor.put("call")
     cluster.until(lambda: len(cluster.runs_of([job])) == 1)
     runner = cluster.peers[cluster.runs_of([job])[0].peer]
     report = RunReport(job, 1, Disposition.SNOOZE, Outcome(Status.FAILED), 20_000, pauses_limits=True)
@@ -339,36 +342,36 @@ def test_blocked_limit_survives_failover() -> None:
     since_ms = cluster.now_ms
     cluster.run(100)
     cluster.kill(owner.name)
-    jobs = stays.put("call", 3)
-    assert stays.outcomes([job, *jobs], 60_000) == {"succeeded": 4}
-    assert all(it.at_ms >= since_ms + 20_000 for it in cluster.runs_of(jobs))
+    jobs = survivor.put("call", 3)
+    assert survivor.outcomes([job, *jobs], 60_000) == {"succeeded": 4}
+    assert all(item.at_ms >= since_ms + 20_000 for item in cluster.runs_of(jobs))
 
 
 def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
     shared = LimitSpec("shared", running=4)
     node = Node(*[TaskSpec(name, limits=(shared,)) for name in ("left", "right")], capacity=20)
     jobs = {task: node.enqueue(task, 12) for task in ("left", "right")}
-    begun = [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
-    at_once = begun
-    while at_once:  # all permits are released together, and each task admits that many jobs
-        node.report(*map(node.make_report, at_once))
-        at_once = node.started_jobs
-        assert len(at_once) <= 4
-        begun += at_once
-    for its in jobs.values():
-        assert [job for job in begun if job in its] == its
+    started = [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
+    running = started
+    while running:  # all permits are released together, and each task admits that many jobs
+        node.report(*map(node.make_report, running))
+        running = node.started_jobs
+        assert len(running) <= 4
+        started += running
+    for group in jobs.values():
+        assert [job for job in started if job in group] == group
 
 
 def test_rate_limit_applies_to_jobs_queued_before_any_start() -> None:
     node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000),)))
     jobs = [node.enqueue("call")[0] for _ in range(4)]
     node.capacity(10)
-    begun = node.started_jobs
-    while len(begun) < 4:
+    started = node.started_jobs
+    while len(started) < 4:
         assert len(node.starts) <= 1
         node.tick_until_due()
-        begun += node.started_jobs
-    assert begun == jobs
+        started += node.started_jobs
+    assert started == jobs
 
 
 # --- slow rate limits across restarts ---------------------------------------------------------------------------------
@@ -378,11 +381,11 @@ HOURLY = TaskSpec("hourly", limits=(LimitSpec("hourly()", starts=1, per_ms=3_600
 
 def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)
-    cluster = formed("a", disks=True, specs=(HOURLY,))
+    cluster = form_cluster("a", disks=True, specs=(HOURLY,))
     jobs = cluster.peers["a"].put("hourly", 2)
     cluster.run(1_000)
     crash(cluster, "a")
-    back(cluster, "a", specs=(HOURLY,))
+    restart(cluster, "a", specs=(HOURLY,))
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) == 1
 
@@ -390,15 +393,15 @@ def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.M
 def test_slow_rate_limit_survives_restart_after_a_job_is_replaced() -> None:
     """Workflow steps get their arguments from `Replaced`. Found by seed 91280008 with `--limits --flows --cron`."""
     slow = TaskSpec("slow", limits=(LimitSpec("slow()", starts=1, per_ms=5_000),))
-    cluster = formed("a", disks=True, specs=(slow,))
+    cluster = form_cluster("a", disks=True, specs=(slow,))
     a = cluster.peers["a"]
     jobs = a.put("slow", 3)
     cluster.run(1_000)
     assert a.engine.shards.delayed is not None
-    a.engine.shards.delayed.append(Replaced(jobs[2], of(1)))
+    a.engine.shards.delayed.append(Replaced(jobs[2], params_for(1)))
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 2)
     cluster.run(100)
     crash(cluster, "a")
-    assert back(cluster, "a", specs=(slow,)).outcomes(jobs) == {"succeeded": 3}
+    assert restart(cluster, "a", specs=(slow,)).outcomes(jobs) == {"succeeded": 3}
     _, second, third = cluster.runs_of(jobs)
     assert third.at_ms - second.at_ms >= 5_000

@@ -78,11 +78,11 @@ def test_tasks_of_equal_priority_take_turns(queue: ReadyQueue, ready: Ready) -> 
 @pytest.mark.parametrize("levels", [2, 3, 5])
 def test_lower_priorities_do_not_starve(queue: ReadyQueue, ready: Ready, levels: int) -> None:
     for level in range(levels):
-        queue.push("mail", level, ids(*(level * 1000 + place for place in range(900))))
-    claims = (levels - 1) * LOWER_PRIORITY_EVERY * 4
-    taken = queue.take(claims, ready, ALL)
+        queue.push("mail", level, ids(*(level * 1000 + position for position in range(900))))
+    take_count = (levels - 1) * LOWER_PRIORITY_EVERY * 4
+    taken = queue.take(take_count, ready, ALL)
     counts = [sum(job // 1000 == level for job in taken) for level in range(levels)]
-    assert counts == [4] * (levels - 1) + [claims - 4 * (levels - 1)]
+    assert counts == [4] * (levels - 1) + [take_count - 4 * (levels - 1)]
 
 
 def test_task_without_a_worker_blocks_no_other_task(queue: ReadyQueue, ready: Ready) -> None:
@@ -143,76 +143,76 @@ MAIL, CLEAN = Header("mail"), Header("clean", "all")
 
 
 @pytest.fixture
-def lines(ready: Ready) -> ReadyQueues:
+def queues(ready: Ready) -> ReadyQueues:
     return ReadyQueues(ready)
 
 
-def test_child_job_is_taken_only_by_its_member(lines: ReadyQueues) -> None:
-    lines.push(CLEAN, ids(1), ME)
-    lines.push(CLEAN, ids(2), OTHER)
-    assert lines.take(9, ME, ALL) == [1]
-    assert lines.take(9, ME, ALL) == []
-    assert lines.take(9, OTHER, ALL) == [2]
+def test_child_job_is_taken_only_by_its_member(queues: ReadyQueues) -> None:
+    queues.push(CLEAN, ids(1), ME)
+    queues.push(CLEAN, ids(2), OTHER)
+    assert queues.take(9, ME, ALL) == [1]
+    assert queues.take(9, ME, ALL) == []
+    assert queues.take(9, OTHER, ALL) == [2]
 
 
-@pytest.mark.parametrize("at_once", [1, 2, 3, 4])
-def test_pinned_and_shared_queues_take_turns(lines: ReadyQueues, at_once: int) -> None:
-    lines.push(MAIL, ids(*range(50)), None)
-    lines.push(CLEAN, ids(*range(100, 150)), ME)
-    taken = [job for _ in range(24 // at_once) for job in lines.take(at_once, ME, ALL)]
-    parts = [job for job in taken if job >= 100]
-    assert len(parts) == 12
-    assert parts == sorted(parts)
+@pytest.mark.parametrize("batch_size", [1, 2, 3, 4])
+def test_pinned_and_shared_queues_take_turns(queues: ReadyQueues, batch_size: int) -> None:
+    queues.push(MAIL, ids(*range(50)), None)
+    queues.push(CLEAN, ids(*range(100, 150)), ME)
+    taken = [job for _ in range(24 // batch_size) for job in queues.take(batch_size, ME, ALL)]
+    children = [job for job in taken if job >= 100]
+    assert len(children) == 12
+    assert children == sorted(children)
 
 
-def test_pinned_queue_fills_capacity_that_shared_queue_leaves(lines: ReadyQueues) -> None:
-    lines.push(MAIL, ids(1), None)
-    lines.push(CLEAN, ids(11, 12, 13), ME)
-    assert sorted(lines.take(4, ME, ALL)) == [1, 11, 12, 13]
+def test_pinned_queue_fills_capacity_that_shared_queue_leaves(queues: ReadyQueues) -> None:
+    queues.push(MAIL, ids(1), None)
+    queues.push(CLEAN, ids(11, 12, 13), ME)
+    assert sorted(queues.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyQueues, target: Incarnation | None) -> None:
+def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(queues: ReadyQueues, target: Incarnation | None) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
-    lines.push(Header("b", "any", 0), ids(8), None)
-    lines.push(Header("p", "all", 0), ids(9), ME)
-    lines.push(header, ids(1, 2, 1, 3), target)
-    assert sorted(lines.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
+    queues.push(Header("b", "any", 0), ids(8), None)
+    queues.push(Header("p", "all", 0), ids(9), ME)
+    queues.push(header, ids(1, 2, 1, 3), target)
+    assert sorted(queues.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 
 
-def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyQueues) -> None:
-    lines.push(CLEAN, ids(1), ME)
-    lines.push(MAIL, ids(2), None)
-    assert lines.take(9, ME, {MAIL.work_key}) == [2]
-    assert lines.waiting() == {CLEAN.work_key: 1}
-    assert lines.take(9, ME, ALL) == [1]
+def test_unrunnable_child_job_blocks_no_other_job(queues: ReadyQueues) -> None:
+    queues.push(CLEAN, ids(1), ME)
+    queues.push(MAIL, ids(2), None)
+    assert queues.take(9, ME, {MAIL.work_key}) == [2]
+    assert queues.waiting() == {CLEAN.work_key: 1}
+    assert queues.take(9, ME, ALL) == [1]
 
 
-def test_broadcast_job_is_never_dispatched_to_a_worker(lines: ReadyQueues) -> None:
-    lines.push(CLEAN, ids(1, 2), None)
-    assert lines.take(9, ME, ALL) == []
-    assert lines.take_broadcasts({MAIL.work_key}) == []
-    assert lines.waiting() == {CLEAN.work_key: 2}
-    assert lines.take_broadcasts(ALL) == [1, 2]
-    assert lines.take_broadcasts(ALL) == []
+def test_broadcast_job_is_never_dispatched_to_a_worker(queues: ReadyQueues) -> None:
+    queues.push(CLEAN, ids(1, 2), None)
+    assert queues.take(9, ME, ALL) == []
+    assert queues.take_broadcasts({MAIL.work_key}) == []
+    assert queues.waiting() == {CLEAN.work_key: 2}
+    assert queues.take_broadcasts(ALL) == [1, 2]
+    assert queues.take_broadcasts(ALL) == []
 
 
-def test_pruning_covers_every_queue(lines: ReadyQueues, ready: Ready) -> None:
-    lines.push(MAIL, ids(1, 2), None)
-    lines.push(CLEAN, ids(3, 4), None)
-    lines.push(CLEAN, ids(5, 6), ME)
-    lines.push(CLEAN, ids(7), OTHER)
+def test_pruning_covers_every_queue(queues: ReadyQueues, ready: Ready) -> None:
+    queues.push(MAIL, ids(1, 2), None)
+    queues.push(CLEAN, ids(3, 4), None)
+    queues.push(CLEAN, ids(5, 6), ME)
+    queues.push(CLEAN, ids(7), OTHER)
     ready -= set(ids(1, 3, 5, 7))
-    lines.prune()
-    assert sorted(lines) == [2, 4, 6]
-    assert len(lines) == 3
+    queues.prune()
+    assert sorted(queues) == [2, 4, 6]
+    assert len(queues) == 3
 
 
 # --- the due queue ----------------------------------------------------------------------------------------------------
 
 
-class WorkAvailable(dict[JobId, int]):
+class DueTimes(dict[JobId, int]):
     """The due time of each delayed job. It can be called as the `is_delayed_until` predicate."""
 
     def __call__(self, due_at_ms: int, job: JobId) -> bool:
@@ -220,19 +220,19 @@ class WorkAvailable(dict[JobId, int]):
 
 
 @pytest.fixture
-def waiting() -> WorkAvailable:
-    return WorkAvailable()
+def waiting() -> DueTimes:
+    return DueTimes()
 
 
-def due_queue(waiting: WorkAvailable, *places: tuple[int, int]) -> DueQueue:
+def due_queue(waiting: DueTimes, *jobs: tuple[int, int]) -> DueQueue:
     queue = DueQueue(waiting)
-    for due_at_ms, number in places:
+    for due_at_ms, number in jobs:
         waiting[JobId(number)] = due_at_ms
         queue.push(due_at_ms, JobId(number))
     return queue
 
 
-def test_jobs_become_due_in_order_and_never_early(waiting: WorkAvailable) -> None:
+def test_jobs_become_due_in_order_and_never_early(waiting: DueTimes) -> None:
     queue = due_queue(waiting, (30, 1), (10, 2), (20, 4), (20, 3))
     assert queue.first_due_at_ms() == 10
     assert queue.take(9) == []
@@ -240,7 +240,7 @@ def test_jobs_become_due_in_order_and_never_early(waiting: WorkAvailable) -> Non
     assert queue.first_due_at_ms() == 30
 
 
-def test_outdated_due_time_is_skipped(waiting: WorkAvailable) -> None:
+def test_outdated_due_time_is_skipped(waiting: DueTimes) -> None:
     queue = due_queue(waiting, (10, 1), (10, 2), (40, 1))
     del waiting[JobId(2)]
     assert queue.first_due_at_ms() == 40
@@ -248,7 +248,7 @@ def test_outdated_due_time_is_skipped(waiting: WorkAvailable) -> None:
     assert queue.first_due_at_ms() is None
 
 
-def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: WorkAvailable) -> None:
+def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: DueTimes) -> None:
     queue = due_queue(waiting, *((number % 7, number) for number in range(50)))
     for number in range(0, 50, 2):
         del waiting[JobId(number)]
@@ -257,18 +257,18 @@ def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: WorkAvailable) -> None:
     assert queue.take(9) == sorted(ids(*range(1, 50, 2)), key=lambda job: (job % 7, job))
 
 
-def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_due_order_holds_across_many_sorted_runs(waiting: DueTimes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(due, "RUN_LENGTH", 5)
     rng = Random(1)
     queue = DueQueue(waiting)
     taken: list[JobId] = []
     for now_ms in range(200):
-        some = [(now_ms + rng.randint(1, 90), JobId(rng.randrange(1, 400))) for _ in range(rng.randint(0, 7))]
-        for due_at_ms, job in some[:3]:
+        new_jobs = [(now_ms + rng.randint(1, 90), JobId(rng.randrange(1, 400))) for _ in range(rng.randint(0, 7))]
+        for due_at_ms, job in new_jobs[:3]:
             waiting[job] = due_at_ms
             queue.push(due_at_ms, job)
-        waiting.update((job, due_at_ms) for due_at_ms, job in some[3:])
-        queue.push_all(some[3:])
+        waiting.update((job, due_at_ms) for due_at_ms, job in new_jobs[3:])
+        queue.push_all(new_jobs[3:])
         if now_ms % 50 == 40:
             queue.prune()
             assert {(due_at_ms, job) for job, due_at_ms in waiting.items()} == set(queue)
@@ -288,15 +288,15 @@ def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeyp
 @pytest.mark.parametrize("seed", range(20))
 def test_due_order_holds_with_stale_and_duplicate_keys(seed, monkeypatch):
     monkeypatch.setattr("zhero.core.jobs.due.RUN_LENGTH", 7)
-    rng, waits = random.Random(seed), {}
-    queue = DueQueue(lambda at_ms, job: waits.get(job) == at_ms)
+    rng, due_times = random.Random(seed), {}
+    queue = DueQueue(lambda at_ms, job: due_times.get(job) == at_ms)
     for _ in range(100):
         job, at_ms = rng.randint(1, 60), rng.randint(1, 4)
-        waits[job] = at_ms
+        due_times[job] = at_ms
         queue.push(at_ms, job)
-    while waits:
-        now_ms, most = rng.randint(0, 4), rng.randint(1, 12)
-        due = sorted((at_ms, job) for job, at_ms in waits.items() if at_ms <= now_ms)[:most]
-        assert queue.take(now_ms, most) == [job for _, job in due]
+    while due_times:
+        now_ms, max_count = rng.randint(0, 4), rng.randint(1, 12)
+        due = sorted((at_ms, job) for job, at_ms in due_times.items() if at_ms <= now_ms)[:max_count]
+        assert queue.take(now_ms, max_count) == [job for _, job in due]
         for _, job in due:
-            del waits[job]
+            del due_times[job]

@@ -17,156 +17,156 @@ A, B, C, D = (JobId(number) for number in range(1, 5))
 
 
 @pytest.fixture
-def memory() -> ResultStore:
+def store() -> ResultStore:
     return ResultStore(Limits(results_max_count=3, ids_max_count=2, id_ttl_ms=1000))
 
 
-def test_outcome_expires_after_its_ttl(memory: ResultStore) -> None:
-    memory.add(A, SUCCEEDED, None, 100, 50)
-    assert memory.deadline_ms() == 150
-    memory.expire(149)
-    assert memory.outcome(A) is SUCCEEDED
-    assert A in memory
-    memory.expire(150)
-    assert memory.outcome(A) is None
-    assert A not in memory
-    assert memory.deadline_ms() is None
+def test_outcome_expires_after_its_ttl(store: ResultStore) -> None:
+    store.add(A, SUCCEEDED, None, 100, 50)
+    assert store.deadline_ms() == 150
+    store.expire(149)
+    assert store.outcome(A) is SUCCEEDED
+    assert A in store
+    store.expire(150)
+    assert store.outcome(A) is None
+    assert A not in store
+    assert store.deadline_ms() is None
 
 
-def test_each_outcome_has_its_own_ttl(memory: ResultStore) -> None:
-    memory.add(A, SUCCEEDED, None, 100, 500)
-    memory.add(B, SUCCEEDED, None, 100, 50)
-    assert memory.deadline_ms() == 150
-    memory.expire(150)
-    assert (memory.outcome(A), memory.outcome(B)) == (SUCCEEDED, None)
-    assert memory.deadline_ms() == 600
+def test_each_outcome_has_its_own_ttl(store: ResultStore) -> None:
+    store.add(A, SUCCEEDED, None, 100, 500)
+    store.add(B, SUCCEEDED, None, 100, 50)
+    assert store.deadline_ms() == 150
+    store.expire(150)
+    assert (store.outcome(A), store.outcome(B)) == (SUCCEEDED, None)
+    assert store.deadline_ms() == 600
 
 
-def test_child_outcomes_expire_with_the_parent_outcome(memory: ResultStore) -> None:
-    memory.add(A, SUCCEEDED, {ME: SUCCEEDED}, 100, 50)
-    assert memory.child_outcomes(A) == {ME: SUCCEEDED}
-    memory.expire(150)
-    assert memory.child_outcomes(A) is None
+def test_child_outcomes_expire_with_the_parent_outcome(store: ResultStore) -> None:
+    store.add(A, SUCCEEDED, {ME: SUCCEEDED}, 100, 50)
+    assert store.child_outcomes(A) == {ME: SUCCEEDED}
+    store.expire(150)
+    assert store.child_outcomes(A) is None
 
 
-def test_full_store_evicts_the_oldest_outcome(memory: ResultStore) -> None:
+def test_full_store_evicts_the_oldest_outcome(store: ResultStore) -> None:
     for at_ms, (job, ttl_ms) in enumerate([(A, 9000), (B, 50), (C, 50), (D, 50)]):
-        memory.add(job, SUCCEEDED, None, at_ms, ttl_ms)
-    assert [job for job in (A, B, C, D) if job in memory] == [B, C, D]
-    assert len(memory) == 3
+        store.add(job, SUCCEEDED, None, at_ms, ttl_ms)
+    assert [job for job in (A, B, C, D) if job in store] == [B, C, D]
+    assert len(store) == 3
 
 
-def test_second_outcome_of_a_job_gets_a_full_ttl(memory: ResultStore) -> None:
-    memory.add(A, FAILED, None, 0, 100)
-    memory.drop(A)
-    assert memory.outcome(A) is None
-    memory.add(A, SUCCEEDED, None, 90, 100)
-    memory.expire(100)
-    assert memory.outcome(A) is SUCCEEDED
-    memory.expire(190)
-    assert memory.outcome(A) is None
+def test_second_outcome_of_a_job_gets_a_full_ttl(store: ResultStore) -> None:
+    store.add(A, FAILED, None, 0, 100)
+    store.drop(A)
+    assert store.outcome(A) is None
+    store.add(A, SUCCEEDED, None, 90, 100)
+    store.expire(100)
+    assert store.outcome(A) is SUCCEEDED
+    store.expire(190)
+    assert store.outcome(A) is None
 
 
-def test_count_limit_holds_after_a_job_finishes_twice(memory: ResultStore) -> None:
-    memory.add(A, FAILED, None, 0, 100)
-    memory.drop(A)
+def test_count_limit_holds_after_a_job_finishes_twice(store: ResultStore) -> None:
+    store.add(A, FAILED, None, 0, 100)
+    store.drop(A)
     for job in (A, B, C, D):
-        memory.add(job, SUCCEEDED, None, 1, 100)
-    assert [job for job in (A, B, C, D) if job in memory] == [B, C, D]
+        store.add(job, SUCCEEDED, None, 1, 100)
+    assert [job for job in (A, B, C, D) if job in store] == [B, C, D]
 
 
-def test_repeatedly_dropped_outcomes_leak_no_memory(memory: ResultStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatedly_dropped_outcomes_leak_no_memory(store: ResultStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.core.jobs.history.STALE_MAX_COUNT", 20)
-    memory.add(B, SUCCEEDED, None, 0, 10**6)
+    store.add(B, SUCCEEDED, None, 0, 10**6)
     tracemalloc.start()
     for at_ms in range(2000):
-        memory.add(A, FAILED, None, at_ms, 10**6)
-        memory.drop(A)
-    taken_bytes, _ = tracemalloc.get_traced_memory()
+        store.add(A, FAILED, None, at_ms, 10**6)
+        store.drop(A)
+    used_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert taken_bytes < 20_000
-    assert memory.outcome(B) is SUCCEEDED
+    assert used_bytes < 20_000
+    assert store.outcome(B) is SUCCEEDED
 
 
-def test_keyed_id_expires_after_its_ttl(memory: ResultStore) -> None:
-    memory.add_keyed_id(A, 100)
-    assert A in memory
-    assert A in memory
-    assert memory.outcome(A) is None
-    assert memory.deadline_ms() == 1100
-    memory.expire(1099)
-    assert A in memory
-    memory.expire(1100)
-    assert A not in memory
-    assert memory.deadline_ms() is None
+def test_keyed_id_expires_after_its_ttl(store: ResultStore) -> None:
+    store.add_keyed_id(A, 100)
+    assert A in store
+    assert A in store
+    assert store.outcome(A) is None
+    assert store.deadline_ms() == 1100
+    store.expire(1099)
+    assert A in store
+    store.expire(1100)
+    assert A not in store
+    assert store.deadline_ms() is None
 
 
-def test_keyed_id_ttl_counts_from_the_last_finish(memory: ResultStore) -> None:
-    memory.add_keyed_id(A, 0)
-    memory.add_keyed_id(A, 500)
-    memory.expire(1000)
-    assert A in memory
-    memory.expire(1500)
-    assert A not in memory
+def test_keyed_id_ttl_counts_from_the_last_finish(store: ResultStore) -> None:
+    store.add_keyed_id(A, 0)
+    store.add_keyed_id(A, 500)
+    store.expire(1000)
+    assert A in store
+    store.expire(1500)
+    assert A not in store
 
 
-def test_full_store_evicts_the_oldest_keyed_id(memory: ResultStore) -> None:
+def test_full_store_evicts_the_oldest_keyed_id(store: ResultStore) -> None:
     for at_ms, job in enumerate((A, B, C)):
-        memory.add_keyed_id(job, at_ms)
-    assert [job for job in (A, B, C) if job in memory] == [B, C]
+        store.add_keyed_id(job, at_ms)
+    assert [job for job in (A, B, C) if job in store] == [B, C]
 
 
-def test_keyed_id_added_repeatedly_stays_stored(memory: ResultStore) -> None:
-    memory.add_keyed_id(A, 0)
+def test_keyed_id_added_repeatedly_stays_stored(store: ResultStore) -> None:
+    store.add_keyed_id(A, 0)
     for at_ms in range(1, 4):
-        memory.add_keyed_id(B, at_ms)
-    assert B in memory
-    memory.expire(999)
-    assert B in memory
+        store.add_keyed_id(B, at_ms)
+    assert B in store
+    store.expire(999)
+    assert B in store
 
 
-def taken(memory: ResultStore) -> list[JobId]:
-    return [job for job in (A, B, C, D) if memory.was_imported(job)]
+def imported(store: ResultStore) -> list[JobId]:
+    return [job for job in (A, B, C, D) if store.was_imported(job)]
 
 
-def test_imported_ids_are_kept_while_old_primary_may_return(memory: ResultStore) -> None:
-    memory.mark_imported([A, B])
-    memory.mark_imported([C])
-    memory.expire(1_000)
-    memory.mark_imported([B, D])
-    memory.expire(2_000)
-    assert A not in memory  # an imported job may still be live
-    memory.expire(999 + TOMBSTONE_MS)
-    assert taken(memory) == [A, B, C, D]
-    memory.expire(1_000 + TOMBSTONE_MS)
-    assert taken(memory) == [B, D]  # the time counts from the latest import
-    memory.expire(2_000 + TOMBSTONE_MS)
-    assert taken(memory) == []
+def test_imported_ids_are_kept_while_old_primary_may_return(store: ResultStore) -> None:
+    store.mark_imported([A, B])
+    store.mark_imported([C])
+    store.expire(1_000)
+    store.mark_imported([B, D])
+    store.expire(2_000)
+    assert A not in store  # an imported job may still be live
+    store.expire(999 + TOMBSTONE_MS)
+    assert imported(store) == [A, B, C, D]
+    store.expire(1_000 + TOMBSTONE_MS)
+    assert imported(store) == [B, D]  # the time counts from the latest import
+    store.expire(2_000 + TOMBSTONE_MS)
+    assert imported(store) == []
 
 
 def test_number_of_imported_ids_is_bounded() -> None:
-    memory = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0))
+    store = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0))
     for job in (A, B, C, B, D):
-        memory.mark_imported([job])
-        memory.expire(job)
-    assert taken(memory) == [B, D]
+        store.mark_imported([job])
+        store.expire(job)
+    assert imported(store) == [B, D]
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
-def test_bulk_export_matches_export_of_single_jobs(has_parts: bool) -> None:
-    memory = ResultStore(Limits())
+@pytest.mark.parametrize("has_children", [False, True])
+def test_bulk_export_matches_export_of_single_jobs(has_children: bool) -> None:
+    store = ResultStore(Limits())
     jobs = [JobId(number) for number in range(1, 13)]
-    memory.add_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)
-    memory.add_all(jobs[3:6], [Outcome(Status.SUCCEEDED, bytes([number])) for number in range(3)], 101, 60)
-    memory.add(jobs[6], FAILED, {ME: FAILED} if has_parts else None, 102, 70)
-    memory.add_keyed_id(jobs[0], 100)
-    memory.add_keyed_id(jobs[7], 103)
-    memory.add_tombstone(jobs[8], 104)
-    memory.drop(jobs[1])
-    asked = jobs[::2] + jobs[1::2]
+    store.add_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)
+    store.add_all(jobs[3:6], [Outcome(Status.SUCCEEDED, bytes([number])) for number in range(3)], 101, 60)
+    store.add(jobs[6], FAILED, {ME: FAILED} if has_children else None, 102, 70)
+    store.add_keyed_id(jobs[0], 100)
+    store.add_keyed_id(jobs[7], 103)
+    store.add_tombstone(jobs[8], 104)
+    store.drop(jobs[1])
+    requested = jobs[::2] + jobs[1::2]
     each, many = Chunk(), Chunk()
-    for job in asked:
-        memory.export(job, each)
-    memory.export_all(asked, many)
+    for job in requested:
+        store.export(job, each)
+    store.export_all(requested, many)
     assert (len(many.results), len(many.keyed_ids), len(many.tombstones)) == (6, 2, 1)
     assert many == each

@@ -54,7 +54,7 @@ ALL = {(name, "") for name in ("mail", "clean", "tick")}
 A, B, C, D = (JobId(number) for number in range(1, 5))
 
 
-class Checked(Shard):
+class CheckedShard(Shard):
     """A shard that checks its invariants after each entry."""
 
     def apply(self, entry: object) -> None:
@@ -62,8 +62,8 @@ class Checked(Shard):
         self.check()
 
 
-def a_slice(**limits: int) -> Checked:
-    return Checked("own", ME, 1, replace(Limits(), **limits))
+def new_shard(**limits: int) -> CheckedShard:
+    return CheckedShard("own", ME, 1, replace(Limits(), **limits))
 
 
 def put(*ids: JobId, header: Header = MAIL, at_ms: int = 1, due_at_ms: int = 0, params: bytes = b"\x80") -> Put:
@@ -74,7 +74,7 @@ def put(*ids: JobId, header: Header = MAIL, at_ms: int = 1, due_at_ms: int = 0, 
 
 
 def test_queued_job_info_has_all_enqueued_fields() -> None:
-    shard = a_slice()
+    shard = new_shard()
     header = Header("mail", priority=7)
     shard.apply(put(A, header=header, at_ms=1_700_000_000_123, due_at_ms=1_700_000_005_000, params=b"\x81\xa1a\x01"))
     info = shard.info(A)
@@ -92,7 +92,7 @@ def test_queued_job_info_has_all_enqueued_fields() -> None:
 
 
 def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, at_ms=5, due_at_ms=9, params=b"params"))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
@@ -112,7 +112,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Unassigned([A]), RetryAt(A, FAILED, 9, True)]
 )
 def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A))
     with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
         shard.apply(Assigned([A, B], OTHER))
@@ -123,7 +123,7 @@ def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None
 
 
 def test_carried_headers_are_freed_with_their_jobs() -> None:
-    shard = a_slice()
+    shard = new_shard()
     traced = replace(MAIL, carried=(("trace", "ab"),))
     shard.apply(put(A, B, header=traced, params=b"12345"))
     shard.apply(put(C, header=traced, due_at_ms=9, params=b"123"))
@@ -140,7 +140,7 @@ def test_carried_headers_are_freed_with_their_jobs() -> None:
 
 
 def test_size_and_state_counts_track_every_transition() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B, params=b"12345"))
     shard.apply(put(C, due_at_ms=9, params=b"123"))
     assert (len(shard), shard.bytes) == (3, 13)
@@ -157,7 +157,7 @@ def test_size_and_state_counts_track_every_transition() -> None:
 
 
 def test_attempts_count_all_starts_and_tries_only_counted_ones() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A))
     for counted in (True, False, True):
         shard.apply(Assigned([A], ME))
@@ -170,7 +170,7 @@ def test_attempts_count_all_starts_and_tries_only_counted_ones() -> None:
 
 def test_attempt_reported_by_two_primaries_counts_once() -> None:
     """One primary logged a failure of attempt 1, and a takeover then finds that attempt on another worker."""
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
     shard.apply(RetryAt(A, FAILED, 5, uses_retry=True))
@@ -181,7 +181,7 @@ def test_attempt_reported_by_two_primaries_counts_once() -> None:
 
 
 def test_returned_job_uses_no_attempt_and_goes_first() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B, C))
     assert shard.take(2, ME, ALL) == [A, B]
     shard.apply(Assigned([A, B], OTHER))
@@ -193,7 +193,7 @@ def test_returned_job_uses_no_attempt_and_goes_first() -> None:
 
 
 def test_delayed_jobs_become_due_in_time_order() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, due_at_ms=30))
     shard.apply(put(B, due_at_ms=10))
     shard.apply(put(C, due_at_ms=20))
@@ -207,7 +207,7 @@ def test_delayed_jobs_become_due_in_time_order() -> None:
 
 
 def test_cancelled_job_is_not_dispatched() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(Done([A], [CANCELLED], 5))
     assert shard.waiting_work() == {("mail", ""): 1}
@@ -233,32 +233,32 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
         shard.apply(put(job, due_at_ms=10**9))
         shard.apply(Done([job], [CANCELLED], 1))
         shard.finished.clear()
-    taken_bytes, _ = tracemalloc.get_traced_memory()
+    used_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert taken_bytes < 40_000
+    assert used_bytes < 40_000
     assert len(shard) == 2
     shard.check()
 
 
 def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "STALE_MAX_COUNT", 20)
-    copy = Shard("own", ME, 1, Limits(results_max_count=10))
+    replica = Shard("own", ME, 1, Limits(results_max_count=10))
     tracemalloc.start()
     for number in range(1, 2000):
         job = JobId(number)
-        copy.apply(put(job, due_at_ms=5))
-        copy.apply(Due([job]))
-        copy.apply(Assigned([job], ME))
-        copy.apply(Done([job], [SUCCEEDED], 5))
-        copy.finished.clear()
-    taken_bytes, _ = tracemalloc.get_traced_memory()
+        replica.apply(put(job, due_at_ms=5))
+        replica.apply(Due([job]))
+        replica.apply(Assigned([job], ME))
+        replica.apply(Done([job], [SUCCEEDED], 5))
+        replica.finished.clear()
+    used_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert taken_bytes < 40_000
-    copy.check()
+    assert used_bytes < 40_000
+    replica.check()
 
 
 def test_jobs_due_together_keep_their_order() -> None:
-    shard = a_slice()
+    shard = new_shard()
     other = Header("other")
     shard.apply(put(A, B, due_at_ms=5))
     shard.apply(put(C, header=other, due_at_ms=5))
@@ -273,20 +273,20 @@ def test_jobs_due_together_keep_their_order() -> None:
 
 
 def test_finished_job_is_reported_with_its_record() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
     shard.mark_started(A, 7)
     shard.apply(Done([A], [SUCCEEDED], 9))
-    (ending,) = shard.finished
-    assert isinstance(ending, FinishedBatch)
-    assert [(it.job, it.started_at_ms) for it in ending.records] == [(A, 7)]
-    assert (ending.outcomes, ending.at_ms) == ([SUCCEEDED], 9)
+    (finished,) = shard.finished
+    assert isinstance(finished, FinishedBatch)
+    assert [(item.job, item.started_at_ms) for item in finished.records] == [(A, 7)]
+    assert (finished.outcomes, finished.at_ms) == ([SUCCEEDED], 9)
     assert shard.results.outcome(A) is SUCCEEDED
 
 
 def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
-    shard = a_slice(id_ttl_ms=10**6)
+    shard = new_shard(id_ttl_ms=10**6)
     shard.apply(put(A, B))
     shard.apply(replace(put(C), keyed=True))
     shard.apply(put(D, header=Header("other", result_ttl_ms=0)))
@@ -294,9 +294,9 @@ def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
     shard.apply(Assigned([B], OTHER))
     shard.mark_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
-    told = [(*it.outcomes, it.jobs) for it in shard.finished if isinstance(it, FinishedBatch)]
+    reported = [(*item.outcomes, item.jobs) for item in shard.finished if isinstance(item, FinishedBatch)]
     # A and B ran on different workers
-    assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
+    assert reported == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
     assert (len(shard), shard.bytes, shard.assigned_counts) == (0, 0, {})
     assert [shard.results.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
     assert D in shard.results
@@ -305,28 +305,28 @@ def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
     shard.check()
 
 
-@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("has_started", [False, True])
 @pytest.mark.parametrize("last", [SUCCEEDED, replace(SUCCEEDED, failure=Failure("ResultTooLarge", ""))])
-def test_jobs_finishing_together_keep_their_own_results(has_begun, last) -> None:
-    shard = a_slice(results_max_count=3)
+def test_jobs_finishing_together_keep_their_own_results(has_started, last) -> None:
+    shard = new_shard(results_max_count=3)
     shard.apply(put(A, B, C, D))
     shard.apply(Assigned([A, B, C, D], ME))
-    if has_begun:
+    if has_started:
         shard.mark_started(A, 7)
-    outcomes = [*[replace(SUCCEEDED, result=bytes([it])) for it in range(3)], last]
+    outcomes = [*[replace(SUCCEEDED, result=bytes([item])) for item in range(3)], last]
     shard.apply(Done([A, B, C, D], outcomes, 9))
-    assert [it.outcomes for it in shard.finished] == [outcomes]
+    assert [item.outcomes for item in shard.finished] == [outcomes]
     assert [shard.results.outcome(job) for job in (A, B, C, D)] == [None, *outcomes[1:]]
     shard.results.drop(B)
-    told = Chunk()
+    reported = Chunk()
     for job in (A, B, C, D):
-        shard.results.export(job, told)
-    assert [(it.job, it.outcome) for it in told.results] == [(C, outcomes[2]), (D, last)]
+        shard.results.export(job, reported)
+    assert [(item.job, item.outcome) for item in reported.results] == [(C, outcomes[2]), (D, last)]
     shard.check()
 
 
 def test_jobs_that_finish_first_attempt_need_no_records() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(put(C, D))
     shard.apply(Assigned([A, B], ME))
@@ -339,22 +339,22 @@ def test_jobs_that_finish_first_attempt_need_no_records() -> None:
     )
     shard.check()
     shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
-    (ending,) = shard.finished
-    assert isinstance(ending, FinishedBatch)
-    assert (ending.jobs, ending.worker, ending.records) == ([A, B, C], ME, [])
+    (finished,) = shard.finished
+    assert isinstance(finished, FinishedBatch)
+    assert (finished.jobs, finished.worker, finished.records) == ([A, B, C], ME, [])
     assert (list(shard.in_flight_batches), shard.assigned_counts, shard.results.outcome(C)) == ([D], {ME: 1}, SUCCEEDED)
     shard.check()
 
 
 def test_job_record_is_created_on_demand() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B, C))
     shard.apply(Assigned([B, A], ME))
-    looked = shard.peek_records()
+    peeked = shard.peek_records()
     assert list(shard.in_flight_batches) == [B, A]  # peeking creates no records
     shard.apply(Unassigned([A]))
     assert not shard.in_flight_batches
-    assert shard.records[B] == looked[B]
+    assert shard.records[B] == peeked[B]
     assert (shard.records[A].state, shard.records[A].attempt, shard.assigned_counts) == (JobState.READY, 0, {ME: 1})
     shard.apply(Assigned([C], OTHER))
     assert list(shard.records) == [B, A, C]
@@ -364,7 +364,7 @@ def test_job_record_is_created_on_demand() -> None:
 
 
 def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
     with pytest.raises(Bug, match="should have been ignored"):
@@ -373,11 +373,11 @@ def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
 
 def test_duplicate_job_id_in_one_put_is_a_bug() -> None:
     with pytest.raises(Bug, match="twice"):
-        a_slice().apply(put(A, A))
+        new_shard().apply(put(A, A))
 
 
 def test_job_without_stored_result_leaves_a_tombstone() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, header=Header("mail", result_ttl_ms=0)))
     shard.apply(Done([A], [CANCELLED], 1))
     assert shard.results.outcome(A) is None
@@ -388,18 +388,18 @@ def test_job_without_stored_result_leaves_a_tombstone() -> None:
 
 
 def test_oldest_dead_letter_is_evicted_and_reported() -> None:
-    shard = a_slice(dead_max_count=2)
+    shard = new_shard(dead_max_count=2)
     shard.apply(put(A, B, C))
     shard.apply(Assigned([A, B, C], ME))
     for job in (B, A, C):
         shard.apply(DeadLettered(job, FAILED, 1))
     assert list(shard.dead) == [A, C]
-    displaced = [ending.evicted and ending.evicted.job for ending in shard.finished]
-    assert displaced == [None, None, B]
+    evicted = [finished.evicted and finished.evicted.job for finished in shard.finished]
+    assert evicted == [None, None, B]
 
 
 def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
-    shard = a_slice(id_ttl_ms=10**6)
+    shard = new_shard(id_ttl_ms=10**6)
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))
     shard.apply(put(B))
     assert shard.keyed == {A}
@@ -421,7 +421,7 @@ def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
 # --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
-def spread(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME, OTHER)) -> list[JobId]:
+def start_broadcast(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME, OTHER)) -> list[JobId]:
     shard.apply(put(job, header=CLEAN, params=b"12"))
     assert shard.take_broadcasts(ALL) == [job]
     shard.apply(BroadcastStarted(job, list(members), [], 2))
@@ -429,152 +429,152 @@ def spread(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME,
 
 
 def test_child_job_is_dispatched_only_to_its_member() -> None:
-    shard = a_slice()
-    mine, others = spread(shard)
+    shard = new_shard()
+    local_child, remote_child = start_broadcast(shard)
     assert shard.state(A) is JobState.BROADCAST
-    assert shard.take(9, ME, ALL) == [mine]
-    assert shard.take(9, OTHER, ALL) == [others]
+    assert shard.take(9, ME, ALL) == [local_child]
+    assert shard.take(9, OTHER, ALL) == [remote_child]
     assert shard.bytes == 6
-    info = shard.info(mine)
+    info = shard.info(local_child)
     assert info is not None
     assert (info.parent, info.node, info.scope) == (A, ME, "all")
 
 
 def test_retried_child_job_stays_pinned_to_its_member() -> None:
-    shard = a_slice()
-    mine, _ = spread(shard)
+    shard = new_shard()
+    local_child, _ = start_broadcast(shard)
     shard.take(9, ME, ALL)
-    shard.apply(Assigned([mine], ME))
-    shard.apply(RetryAt(mine, FAILED, 5, uses_retry=True))
-    shard.apply(Due([mine]))
-    assert shard.take(9, ME, ALL) == [mine]
-    shard.apply(Assigned([mine], ME))
-    shard.apply(Unassigned([mine]))
-    assert shard.take(9, ME, ALL) == [mine]
+    shard.apply(Assigned([local_child], ME))
+    shard.apply(RetryAt(local_child, FAILED, 5, uses_retry=True))
+    shard.apply(Due([local_child]))
+    assert shard.take(9, ME, ALL) == [local_child]
+    shard.apply(Assigned([local_child], ME))
+    shard.apply(Unassigned([local_child]))
+    assert shard.take(9, ME, ALL) == [local_child]
 
 
 def test_broadcast_records_the_outcome_of_each_child() -> None:
-    shard = a_slice()
-    mine, others = spread(shard)
-    shard.apply(Assigned([mine], ME))
-    shard.apply(Assigned([others], OTHER))
-    shard.apply(DeadLettered(others, FAILED, 5))
-    shard.apply(Done([mine], [SUCCEEDED], 5))
+    shard = new_shard()
+    local_child, remote_child = start_broadcast(shard)
+    shard.apply(Assigned([local_child], ME))
+    shard.apply(Assigned([remote_child], OTHER))
+    shard.apply(DeadLettered(remote_child, FAILED, 5))
+    shard.apply(Done([local_child], [SUCCEEDED], 5))
     assert shard.broadcasts[A].pending == {}
     shard.apply(Done([A], [FAILED], 5))
     assert shard.finished[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
     assert shard.results.child_outcomes(A) == {OTHER: FAILED, ME: SUCCEEDED}
-    assert shard.state(others) is JobState.DEAD
+    assert shard.state(remote_child) is JobState.DEAD
 
 
 def test_imported_results_supply_missing_child_outcomes() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
-    ending = shard.finished[-1]
-    assert shard.results.child_outcomes(A) == ending.child_outcomes == {}
-    remembered = [StoredResult(A, FAILED, 5, 1_000, [(ME, FAILED)])]
-    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(results=remembered)))
-    assert shard.results.child_outcomes(A) == ending.child_outcomes == {ME: FAILED}
+    finished = shard.finished[-1]
+    assert shard.results.child_outcomes(A) == finished.child_outcomes == {}
+    results = [StoredResult(A, FAILED, 5, 1_000, [(ME, FAILED)])]
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(results=results)))
+    assert shard.results.child_outcomes(A) == finished.child_outcomes == {ME: FAILED}
     shard.apply(Done([B, C], [CANCELLED, Outcome(Status.LOST)], 6))
     assert shard.results.child_outcomes(B) is shard.results.child_outcomes(C) is None  # these broadcasts never ran
 
 
 def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
-    shard = a_slice()
-    mine, _ = spread(shard)
-    shard.apply(Assigned([mine], ME))
-    shard.apply(DeadLettered(mine, FAILED, 5))
-    shard.apply(Revived(mine))
-    info = shard.info(mine)
+    shard = new_shard()
+    local_child, _ = start_broadcast(shard)
+    shard.apply(Assigned([local_child], ME))
+    shard.apply(DeadLettered(local_child, FAILED, 5))
+    shard.apply(Revived(local_child))
+    info = shard.info(local_child)
     assert info is not None
     assert info.parent == NO_JOB
     assert shard.take(9, OTHER, ALL) == [child_job_id(A, OTHER.node)]
-    assert shard.take(9, ME, ALL) == [mine]
+    assert shard.take(9, ME, ALL) == [local_child]
 
 
 def test_repeated_broadcast_replaces_dead_child_with_same_id() -> None:
-    shard = a_slice()
-    (part,) = spread(shard, members=(ME,))
-    shard.apply(Assigned([part], ME))
-    shard.apply(DeadLettered(part, FAILED, 5))
+    shard = new_shard()
+    (child,) = start_broadcast(shard, members=(ME,))
+    shard.apply(Assigned([child], ME))
+    shard.apply(DeadLettered(child, FAILED, 5))
     shard.apply(Done([A], [FAILED], 5))
-    assert spread(shard, members=(ME,)) == [part]
-    assert (shard.state(part), shard.count(JobState.DEAD)) == (JobState.READY, 0)
+    assert start_broadcast(shard, members=(ME,)) == [child]
+    assert (shard.state(child), shard.count(JobState.DEAD)) == (JobState.READY, 0)
 
 
 # --- schedules --------------------------------------------------------------------------------------------------------
 
-ROUND = occurrence_id("tick", 8)
+OCCURRENCE = occurrence_id("tick", 8)
 
 
-def planned(*, fixed_rate: bool = False) -> Checked:
-    shard = a_slice()
+def shard_with_schedule(*, fixed_rate: bool = False) -> CheckedShard:
+    shard = new_shard()
     shard.apply(ScheduleSet("tick", 100, fixed_rate, 7, 1000))
     return shard
 
 
 def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
-    shard = planned()
-    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
-    plan = shard.schedules["tick"]
-    assert (plan.number, plan.running, plan.is_waiting) == (8, ROUND, False)
-    assert shard.state(ROUND) is JobState.READY
-    info = shard.info(ROUND)
+    shard = shard_with_schedule()
+    shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
+    schedule = shard.schedules["tick"]
+    assert (schedule.number, schedule.running, schedule.is_waiting) == (8, OCCURRENCE, False)
+    assert shard.state(OCCURRENCE) is JobState.READY
+    info = shard.info(OCCURRENCE)
     assert info is not None
     assert (info.number, info.enqueued_at_ms) == (8, 1001)
 
 
 def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
-    shard = planned()
-    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
-    shard.apply(Assigned([ROUND], ME))
-    shard.apply(RetryAt(ROUND, FAILED, 1500, uses_retry=True))
+    shard = shard_with_schedule()
+    shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
+    shard.apply(Assigned([OCCURRENCE], ME))
+    shard.apply(RetryAt(OCCURRENCE, FAILED, 1500, uses_retry=True))
     assert not shard.schedules["tick"].is_waiting
-    shard.apply(Due([ROUND]))
-    shard.apply(Assigned([ROUND], ME))
-    shard.apply(DeadLettered(ROUND, FAILED, 1600))
-    plan = shard.schedules["tick"]
-    assert (plan.is_waiting, plan.due_at_ms, shard.occurrences) == (True, 1701, {})
+    shard.apply(Due([OCCURRENCE]))
+    shard.apply(Assigned([OCCURRENCE], ME))
+    shard.apply(DeadLettered(OCCURRENCE, FAILED, 1600))
+    schedule = shard.schedules["tick"]
+    assert (schedule.is_waiting, schedule.due_at_ms, shard.occurrences) == (True, 1701, {})
     assert shard.finished[-1].number == 8
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
 def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int) -> None:
-    shard = planned(fixed_rate=True)
-    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
-    shard.apply(Done([ROUND], [CANCELLED], end_ms))
+    shard = shard_with_schedule(fixed_rate=True)
+    shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
+    shard.apply(Done([OCCURRENCE], [CANCELLED], end_ms))
     assert shard.schedules["tick"].due_at_ms == due_ms
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
 def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
-    shard = planned()
-    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
+    shard = shard_with_schedule()
+    shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(ScheduleStopped("tick"))
     shard.apply(ScheduleSet("tick", 100, fixed_rate, 8, 5000))
-    assert shard.schedules["tick"].running == ROUND
-    shard.apply(Done([ROUND], [CANCELLED], 1100))
+    assert shard.schedules["tick"].running == OCCURRENCE
+    shard.apply(Done([OCCURRENCE], [CANCELLED], 1100))
     assert shard.schedules["tick"].due_at_ms == 5000
 
 
 def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(ScheduleSet("clean", 100, False, 7, 1000))
     job = occurrence_id("clean", 8)
     shard.apply(ScheduleAdvanced(CLEAN, job, 8, 1001, 1100))
     shard.apply(BroadcastStarted(job, [ME], [], 1001))
-    part = child_job_id(job, ME.node)
-    info = shard.info(part)
+    child = child_job_id(job, ME.node)
+    info = shard.info(child)
     assert info is not None
     assert info.number == 8
-    shard.apply(Assigned([part], ME))
-    shard.apply(DeadLettered(part, FAILED, 1005))
+    shard.apply(Assigned([child], ME))
+    shard.apply(DeadLettered(child, FAILED, 1005))
     shard.apply(Done([job], [FAILED], 1005))
-    assert [ending.number for ending in shard.finished] == [8, 8]
+    assert [finished.number for finished in shard.finished] == [8, 8]
     assert (shard.schedules["clean"].is_waiting, shard.schedules["clean"].due_at_ms) == (True, 1100)
-    shard.apply(Revived(part))
-    shard.apply(Done([part], [CANCELLED], 1010))
+    shard.apply(Revived(child))
+    shard.apply(Done([child], [CANCELLED], 1010))
     assert shard.finished[-1].number == 0
 
 
@@ -585,15 +585,15 @@ def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
         ScheduleSet("tick", 100, False, 6, 1000),
     ):
         with pytest.raises(Bug):
-            planned().apply(entry)
-    shard = planned()
-    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
+            shard_with_schedule().apply(entry)
+    shard = shard_with_schedule()
+    shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     with pytest.raises(Bug):
         shard.apply(ScheduleAdvanced(TICK, occurrence_id("tick", 9), 9, 1002, 0))
-    shard = planned()
+    shard = shard_with_schedule()
     shard.apply(ScheduleStopped("tick"))
     with pytest.raises(Bug):
-        shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
+        shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
 
 
 # --- invariant checks -------------------------------------------------------------------------------------------------
@@ -606,47 +606,47 @@ def test_check_detects_each_kind_of_corruption() -> None:
     def count_bytes_twice(shard: Shard) -> None:
         shard.bytes += 1
 
-    def claim_and_forget(shard: Shard) -> None:
+    def take_without_entry(shard: Shard) -> None:
         shard.take(1, ME, ALL)
 
-    def take_due_and_forget(shard: Shard) -> None:
+    def take_due_without_entry(shard: Shard) -> None:
         shard.take_due(10**9)
 
-    def two_places(shard: Shard) -> None:
+    def store_twice(shard: Shard) -> None:
         shard.delayed[A] = shard.ready[A]
 
-    def no_executor(shard: Shard) -> None:
+    def clear_worker(shard: Shard) -> None:
         shard.records[C].worker = None
 
-    def id_of_nobody(shard: Shard) -> None:
+    def add_unknown_keyed_id(shard: Shard) -> None:
         shard.keyed.add(JobId(99))
 
-    def round_of_nobody(shard: Shard) -> None:
+    def add_unknown_occurrence(shard: Shard) -> None:
         shard.occurrences[JobId(99)] = ("tick", 7)
 
-    for breaking in (
+    for corrupt in (
         lose_a_job,
         count_bytes_twice,
-        claim_and_forget,
-        take_due_and_forget,
-        two_places,
-        no_executor,
-        id_of_nobody,
-        round_of_nobody,
+        take_without_entry,
+        take_due_without_entry,
+        store_twice,
+        clear_worker,
+        add_unknown_keyed_id,
+        add_unknown_occurrence,
     ):
-        shard = planned()
+        shard = shard_with_schedule()
         shard.apply(put(C))
         shard.apply(Assigned(shard.take(1, ME, ALL), ME))
         shard.apply(put(A))
         shard.apply(put(B, due_at_ms=50))
         Shard.apply(shard, CancelRequested(C))  # a new entry that `check` has not seen yet
-        breaking(shard)
+        corrupt(shard)
         with pytest.raises(Bug):
             shard.check()
 
 
 def test_check_detects_a_job_lost_without_an_entry() -> None:
-    shard = a_slice()
+    shard = new_shard()
     shard.apply(put(A, B))
     shard.check()
     del shard.ready[A]

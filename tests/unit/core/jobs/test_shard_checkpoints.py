@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import FAILURE, Node
-from tests.unit.cluster import Cluster, Peer, T, formed
+from tests.unit.cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.membership import membership
 from zhero.core.schema.entries import CheckpointSaved
@@ -16,58 +16,58 @@ from zhero.core.schema.values import Disposition, JobId
 PAGE = b"\x28"
 
 
-def lent_elsewhere(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
+def start_remote_job(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
     """Start a job on a remote worker, and return its primary, that worker, a third node and the job."""
-    home, *others = cluster.peers.values()
-    home.do(lambda now_ms: home.engine.set_capacity(0, now_ms))
-    (job,) = home.put("t")
+    primary, *others = cluster.peers.values()
+    primary.do(lambda now_ms: primary.engine.set_capacity(0, now_ms))
+    (job,) = primary.put("t")
     cluster.until(lambda: any(job in peer.executing for peer in others))
     others.sort(key=lambda peer: job not in peer.executing)
-    return home, others[0], others[1], job
+    return primary, others[0], others[1], job
 
 
 def test_checkpoint_survives_death_of_primary_and_worker() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
-    home, executor, other, job = lent_elsewhere(cluster)
-    assert executor.hear(SaveCheckpoint(job, PAGE)) == ActionResult(True)
-    cluster.kill(home.name)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
+    primary, worker, other, job = start_remote_job(cluster)
+    assert worker.ask_and_wait(SaveCheckpoint(job, PAGE)) == ActionResult(True)
+    cluster.kill(primary.name)
     cluster.run(10_000)
-    cluster.kill(executor.name)
+    cluster.kill(worker.name)
     cluster.until(lambda: job in other.executing, 30_000)
     assert other.executing[job].checkpoint == PAGE
 
 
 def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
-    home, executor, other, job = lent_elsewhere(cluster)
-    assert [peer.hear(SaveCheckpoint(job, PAGE)) for peer in (home, other)] == [ActionResult(False)] * 2
-    answer = executor.hear(SaveCheckpoint(job, bytes(CHECKPOINT_MAX_BYTES + 1)))
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
+    primary, worker, other, job = start_remote_job(cluster)
+    assert [peer.ask_and_wait(SaveCheckpoint(job, PAGE)) for peer in (primary, other)] == [ActionResult(False)] * 2
+    answer = worker.ask_and_wait(SaveCheckpoint(job, bytes(CHECKPOINT_MAX_BYTES + 1)))
     assert isinstance(answer, Refused)
-    assert isinstance(executor.hear(SaveCheckpoint(JobId(5), PAGE)), Refused)
+    assert isinstance(worker.ask_and_wait(SaveCheckpoint(JobId(5), PAGE)), Refused)
 
 
 def test_saving_a_checkpoint_waits_for_failover() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000)
-    home, executor, _, job = lent_elsewhere(cluster)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
+    primary, worker, _, job = start_remote_job(cluster)
     cluster.run(100)
-    cluster.kill(home.name)
-    assert executor.hear(SaveCheckpoint(job, PAGE), 20_000) == ActionResult(True)
+    cluster.kill(primary.name)
+    assert worker.ask_and_wait(SaveCheckpoint(job, PAGE), 20_000) == ActionResult(True)
 
 
 def test_checkpoint_survives_restart_from_journal() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
-    node.works_ms = 60_000
+    node.run_duration_ms = 60_000
     node.define(T)
     (job,) = node.put("t")
     cluster.until(lambda: job in node.executing)
     for state in (b"\x01", PAGE):
-        assert node.hear(SaveCheckpoint(job, state)) == ActionResult(True)
+        assert node.ask_and_wait(SaveCheckpoint(job, state)) == ActionResult(True)
     cluster.kill("a")
-    again = cluster.restart("a")
-    again.works_ms = 5
-    again.define(T)
-    assert again.outcomes([job]) == {"succeeded": 1}
+    restarted = cluster.restart("a")
+    restarted.run_duration_ms = 5
+    restarted.define(T)
+    assert restarted.outcomes([job]) == {"succeeded": 1}
     assert cluster.runs_of([job])[-1].run.checkpoint == PAGE
 
 
@@ -85,10 +85,15 @@ def test_saving_a_checkpoint_does_not_reset_tries() -> None:
 @pytest.mark.parametrize("protocol", [0, 1])
 def test_checkpoint_entry_is_not_sent_to_0_1_0_backup(monkeypatch: pytest.MonkeyPatch, protocol: int) -> None:
     monkeypatch.setattr(membership, "PROTOCOL", protocol)  # the version that heartbeats announce
-    cluster = formed("a", "b", works_ms=60_000)
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a = cluster.peers["a"]
     (job,) = a.put("t")
     cluster.until(lambda: job in a.executing or job in cluster.peers["b"].executing)
-    assert a.hear(SaveCheckpoint(job, PAGE)) == ActionResult(True)
-    said = [entry for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries) for entry in it.entries]
-    assert any(isinstance(entry, CheckpointSaved) for entry in said) is (protocol == 1)
+    assert a.ask_and_wait(SaveCheckpoint(job, PAGE)) == ActionResult(True)
+    sent = [
+        entry
+        for message in cluster.sent(AppendEntries)
+        if isinstance(message, AppendEntries)
+        for entry in message.entries
+    ]
+    assert any(isinstance(entry, CheckpointSaved) for entry in sent) is (protocol == 1)

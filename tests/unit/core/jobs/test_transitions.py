@@ -76,8 +76,8 @@ ENTRIES: dict[type[Entry], Entry] = {
 }
 """One example of each entry type that affects a job."""
 
-TAKEN = JobRecord(JOB, replace(HEADER, once=True), NO_PARAMS, 1, JobState.DOUBTFUL, target=OTHER)
-WAY: dict[JobState, list[Entry]] = {
+DOUBTFUL_RECORD = JobRecord(JOB, replace(HEADER, once=True), NO_PARAMS, 1, JobState.DOUBTFUL, target=OTHER)
+ENTRIES_TO_REACH: dict[JobState, list[Entry]] = {
     JobState.ABSENT: [],
     JobState.DELAYED: [Put(HEADER, [(JOB, NO_PARAMS)], 1, due_at_ms=9)],
     JobState.READY: [ENTRIES[Put]],
@@ -85,15 +85,15 @@ WAY: dict[JobState, list[Entry]] = {
     JobState.RUNNING: [ENTRIES[Put], ENTRIES[Assigned]],
     JobState.BROADCAST: [Put(Header("mail", "all"), [(JOB, NO_PARAMS)], 1), ENTRIES[BroadcastStarted]],
     JobState.DEAD: [ENTRIES[Put], ENTRIES[Assigned], ENTRIES[DeadLettered]],
-    JobState.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[TAKEN]))],
+    JobState.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[DOUBTFUL_RECORD]))],
 }
 """For each state, the entries that bring a job into it."""
 
 
-def slice_with_job_in(state: JobState) -> Shard:
+def shard_with_job_in(state: JobState) -> Shard:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(ScheduleSet("mail", 1000, False, 4, 10))  # so that `ScheduleAdvanced` is valid
-    for entry in WAY[state]:
+    for entry in ENTRIES_TO_REACH[state]:
         shard.apply(entry)
     if state is JobState.RUNNING:
         shard.mark_started(JOB, 5)
@@ -102,7 +102,7 @@ def slice_with_job_in(state: JobState) -> Shard:
     return shard
 
 
-def refuse(shard: Shard, entry: Entry) -> None:
+def assert_rejected(shard: Shard, entry: Entry) -> None:
     """Assert that applying `entry` raises `Bug` and leaves the job unchanged."""
     state, info = shard.state(JOB), shard.info(JOB)
     with pytest.raises(Bug, match=f"{JOB:032x}"):
@@ -117,7 +117,7 @@ def test_table_covers_every_entry_type_that_affects_a_job() -> None:
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is not None])
 def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[Entry]) -> None:
-    shard = slice_with_job_in(state)
+    shard = shard_with_job_in(state)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
     shard.check()
@@ -125,12 +125,12 @@ def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[En
 
 
 def test_put_with_due_time_makes_job_delayed() -> None:
-    assert slice_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
+    assert shard_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
 
 
 def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
     shard = Shard("own", ME, 1, Limits())
-    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(TAKEN, due_at_ms=50)])))
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
     shard.apply(DoubtCleared([JOB]))
     shard.check()
     assert shard.state(JOB) is JobState.DELAYED
@@ -140,8 +140,8 @@ def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
 
 def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
     shard = Shard("own", ME, 1, Limits())
-    lent = replace(TAKEN, state=JobState.ASSIGNED, worker=ME, attempt=1)
-    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[lent])))
+    assigned = replace(DOUBTFUL_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
     shard.apply(Unassigned([JOB]))
     shard.check()
     assert shard.state(JOB) is JobState.DOUBTFUL
@@ -149,21 +149,21 @@ def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])
 def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: JobState, kind: type[Entry]) -> None:
-    shard = slice_with_job_in(state)
+    shard = shard_with_job_in(state)
     assert not shard.allows(JOB, kind)
-    refuse(shard, ENTRIES[kind])
+    assert_rejected(shard, ENTRIES[kind])
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in TRANSITIONS])
 def test_unlisted_transition_is_a_bug(state: JobState, kind: type[Entry]) -> None:
-    shard = slice_with_job_in(state)
+    shard = shard_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
         shard.allows(JOB, kind)
-    refuse(shard, ENTRIES[kind])
+    assert_rejected(shard, ENTRIES[kind])
 
 
 def test_only_an_assigned_job_can_start() -> None:
     for state in JobState:
-        shard = slice_with_job_in(state)
+        shard = shard_with_job_in(state)
         assert (shard.mark_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
         shard.check()

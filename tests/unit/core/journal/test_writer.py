@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
-from tests.unit.journals import HEADER, A, slice_of
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.unit.journals import HEADER, A, shard_with_jobs
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
@@ -22,12 +22,12 @@ AT_ONCE_MS = 20
 LIMITS = Limits(journal_wait_ms=WAIT_MS)
 
 
-def alone(works_ms: int | None = 5) -> tuple[Cluster, Peer]:
-    cluster = formed("a", works_ms=works_ms, limits=LIMITS, disks=True)
+def single_node(run_duration_ms: int | None = 5) -> tuple[Cluster, Peer]:
+    cluster = form_cluster("a", run_duration_ms=run_duration_ms, limits=LIMITS, disks=True)
     return cluster, cluster.peers["a"]
 
 
-def accepted_in(cluster: Cluster, node: Peer) -> int:
+def time_to_accept(cluster: Cluster, node: Peer) -> int:
     """Enqueue one job, and return the time in ms until it is accepted."""
     began_ms = cluster.now_ms
     node.put("t")
@@ -36,122 +36,122 @@ def accepted_in(cluster: Cluster, node: Peer) -> int:
     return cluster.now_ms - began_ms
 
 
-def restarted(cluster: Cluster, name: str = "a", works_ms: int | None = 5) -> Peer:
+def restarted(cluster: Cluster, name: str = "a", run_duration_ms: int | None = 5) -> Peer:
     """Kill a peer and start it again."""
     cluster.peers[name].running = False
     peer = cluster.restart(name)
-    peer.works_ms = works_ms
+    peer.run_duration_ms = run_duration_ms
     peer.define(T, ONCE, ALL)
     return peer
 
 
 def test_slow_disk_delays_only_the_first_enqueue() -> None:
-    cluster, node = alone()
-    assert accepted_in(cluster, node) <= AT_ONCE_MS
+    cluster, node = single_node()
+    assert time_to_accept(cluster, node) <= AT_ONCE_MS
     cluster.run(100)
-    node.writes_ms = 5_000
-    assert WAIT_MS <= accepted_in(cluster, node) <= WAIT_MS + 20
-    assert accepted_in(cluster, node) <= AT_ONCE_MS
+    node.write_duration_ms = 5_000
+    assert WAIT_MS <= time_to_accept(cluster, node) <= WAIT_MS + 20
+    assert time_to_accept(cluster, node) <= AT_ONCE_MS
     jobs = node.put("t", 10)
     assert node.outcomes(jobs, 100) == {"succeeded": 10}
-    assert [it.is_over for it in node.told(JournalLate)] == [False]
-    node.writes_ms = 2
+    assert [item.is_over for item in node.events_of(JournalLate)] == [False]
+    node.write_duration_ms = 2
     cluster.run(6_000)
-    assert [it.is_over for it in node.told(JournalLate)] == [False, True]
+    assert [item.is_over for item in node.events_of(JournalLate)] == [False, True]
     later = node.put("t", 5, delay_ms=60_000)
     cluster.run(10)
     node = restarted(cluster)
     assert node.outcomes([*jobs, *later], 120_000) == {"succeeded": 15}
-    assert cluster.repeats([*jobs, *later]) == set()
+    assert cluster.repeated_jobs([*jobs, *later]) == set()
 
 
 def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
-    cluster, node = alone()
+    cluster, node = single_node()
     before = node.put("t", 20, delay_ms=60_000)
     cluster.run(20)
     node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
-    assert accepted_in(cluster, node) <= AT_ONCE_MS
+    assert time_to_accept(cluster, node) <= AT_ONCE_MS
     meanwhile = node.put("t", 30, delay_ms=60_000)
     ended = node.put("t", 10)
     assert node.outcomes(ended, 100) == {"succeeded": 10}
     node.do(node.engine.handle_disk_space)
     cluster.run(20)
-    assert [it.is_over for it in node.told(JournalLate)] == [False, True]
-    assert node.told(DiskFull) == []
+    assert [item.is_over for item in node.events_of(JournalLate)] == [False, True]
+    assert node.events_of(DiskFull) == []
     node = restarted(cluster)
     assert node.outcomes([*before, *meanwhile, *ended], 120_000) == {"succeeded": 60}
-    assert cluster.repeats([*before, *meanwhile, *ended]) == set()
+    assert cluster.repeated_jobs([*before, *meanwhile, *ended]) == set()
 
 
 def test_node_continues_without_a_failed_journal() -> None:
-    cluster, node = alone()
+    cluster, node = single_node()
     waiting = node.put("t", 3, delay_ms=1_000)
-    node.writes = False
+    node.can_write = False
     jobs = node.put("t", 3)
     node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FAILED, "no good", now_ms))
     assert isinstance(node.answer, Accepted)
-    assert accepted_in(cluster, node) == 0
+    assert time_to_accept(cluster, node) == 0
     assert node.outcomes([*waiting, *jobs]) == {"succeeded": 6}
-    assert node.told(JournalLost) == [JournalLost("no good")]
-    assert node.told(DiskFailed) == []
+    assert node.events_of(JournalLost) == [JournalLost("no good")]
+    assert node.events_of(DiskFailed) == []
 
 
 def test_backup_with_a_late_journal_acknowledges_from_memory() -> None:
-    cluster = formed("a", "b", works_ms=5, limits=LIMITS, disks=True)
-    home, backup = cluster.peers.values()
-    backup.writes_ms = 60_000
-    assert accepted_in(cluster, home) <= WAIT_MS + 20
-    assert accepted_in(cluster, home) <= AT_ONCE_MS
+    cluster = form_cluster("a", "b", run_duration_ms=5, limits=LIMITS, disks=True)
+    primary, backup = cluster.peers.values()
+    backup.write_duration_ms = 60_000
+    assert time_to_accept(cluster, primary) <= WAIT_MS + 20
+    assert time_to_accept(cluster, primary) <= AT_ONCE_MS
 
 
 @pytest.mark.parametrize("is_optional", [True, False])
 def test_shutdown_runs_ready_jobs_unless_the_journal_was_configured(is_optional: bool) -> None:
     """With a configured journal, the ready jobs are left for the next node."""
-    cluster = formed("a", works_ms=50, limits=LIMITS if is_optional else None, disks=True)
+    cluster = form_cluster("a", run_duration_ms=50, limits=LIMITS if is_optional else None, disks=True)
     node = cluster.peers["a"]
     ready, later = node.put("t", 20), node.put("t", 3, delay_ms=3_000)
-    assert node.hear(Leave(10_000), 12_000) == LeaveResult(0)
+    assert node.ask_and_wait(Leave(10_000), 12_000) == LeaveResult(0)
     ended_ms = cluster.now_ms
     assert (len(cluster.runs_of(ready)) == 20) is is_optional
     assert cluster.runs_of(later) == []
     node = restarted(cluster)
     assert node.outcomes([*ready, *later]) == {"succeeded": 23}
-    assert cluster.repeats([*ready, *later]) == set()
-    assert all(it.at_ms >= ended_ms for it in cluster.runs_of(later))
+    assert cluster.repeated_jobs([*ready, *later]) == set()
+    assert all(item.at_ms >= ended_ms for item in cluster.runs_of(later))
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     rng = random.Random(seed)
-    cluster, node = alone()
+    cluster, node = single_node()
     jobs: list[JobId] = []
     is_full = False
     for _ in range(60):
-        node.writes_ms = rng.choice([2, 2, 2, 300, 3_000])
+        node.write_duration_ms = rng.choice([2, 2, 2, 300, 3_000])
         jobs += node.put("t", rng.randint(1, 5), delay_ms=rng.choice([0, 0, 500, 120_000]))
         cluster.run(rng.choice([1, 20, 700, 2_500]))
         if rng.random() < 0.1:
             is_full = not is_full
             fault = (lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "", now_ms)) if is_full else None
             node.do(fault or node.engine.handle_disk_space)
-    node.writes_ms = 2
+    node.write_duration_ms = 2
     if is_full:
         node.do(node.engine.handle_disk_space)
     cluster.run(20_000)
-    told = [it.is_over for it in node.told(JournalLate)]
-    assert told == [False, True] * (len(told) // 2)
+    recoveries = [item.is_over for item in node.events_of(JournalLate)]
+    assert recoveries == [False, True] * (len(recoveries) // 2)
     assert node.disk is not None
-    (own,) = [shelf for shelf in node.disk.read().segments if shelf.shard_id.name == "own"]
+    (own,) = [segment for segment in node.disk.read().segments if segment.shard_id.name == "own"]
     assert len(rebuild_shard(own, LIMITS)) == len(node.engine.shards.own.shard)
     node = restarted(cluster)
     assert node.outcomes(jobs, 200_000) == {"succeeded": len(jobs)}
-    assert cluster.repeats(jobs) == set()
+    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
-    shard, folding = slice_of(A, 1, 10), Compaction()
-    there = [JobId(number) for number in range(1, 11)]
-    folding.track_entry(Put(HEADER, [(job, NO_PARAMS) for job in there], 1_000), shard)
+    shard, compaction = shard_with_jobs(A, 1, 10), Compaction()
+    live_jobs = [JobId(number) for number in range(1, 11)]
+    compaction.track_entry(Put(HEADER, [(job, NO_PARAMS) for job in live_jobs], 1_000), shard)
     for first in range(100, 1_100, 100):
         jobs = [JobId(number) for number in range(first, first + 100)]
         entries = [
@@ -161,11 +161,11 @@ def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
         ]
         for entry in entries:
             shard.apply(entry)
-            folding.track_entry(entry, shard)
+            compaction.track_entry(entry, shard)
     shard.results.expire(10**10)
-    assert folding.count == 1_010
-    folding.prune(shard)
-    assert folding.count == 10
-    portions, _ = folding.compact(shard)
-    assert [job for portion in portions for job, _ in portion.contents.ready] == there
-    assert [job for portion in portions for job in portion.removed] == []
+    assert compaction.count == 1_010
+    compaction.prune(shard)
+    assert compaction.count == 10
+    stored_chunks, _ = compaction.compact(shard)
+    assert [job for stored in stored_chunks for job, _ in stored.contents.ready] == live_jobs
+    assert [job for stored in stored_chunks for job in stored.removed] == []

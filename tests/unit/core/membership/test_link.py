@@ -14,101 +14,101 @@ from zhero.core.schema.requests import CountJobs, JobCounts
 from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 LAN = PROFILES["lan"]
-STALE_MS = LAN.resend_ms // FAST_RESEND_DIVISOR
+FAST_RESEND_MS = LAN.resend_ms // FAST_RESEND_DIVISOR
 HERE, THERE = Incarnation(NodeId(b"h" * 16), 1, 0), Incarnation(NodeId(b"t" * 16), 2, 0)
 
 
-class End:
+class LinkEnd:
     """One end of a link, with the messages that it has received."""
 
-    def __init__(self, me: Incarnation, other: Incarnation) -> None:
+    def __init__(self, local: Incarnation, other: Incarnation) -> None:
         self.outbox = Outbox()
-        self.link = Link(me, LAN, self.outbox)
+        self.link = Link(local, LAN, self.outbox)
         self.link.open(other)
         self.other = other
-        self.heard: list[Message] = []
+        self.received: list[Message] = []
 
-    def post(self, number: int, now_ms: int) -> list[Frame]:
+    def send_ping(self, number: int, now_ms: int) -> list[Frame]:
         self.outbox.send_reliable(self.other, Ping(number))
-        return self.pack(now_ms)
+        return self.flush(now_ms)
 
-    def pack(self, now_ms: int) -> list[Frame]:
+    def flush(self, now_ms: int) -> list[Frame]:
         self.link.flush(now_ms)
         self.link.check()
         return [effect.frame for effect in self.outbox.drain() if isinstance(effect, Send)]
 
-    def hear(self, frames: list[Frame], now_ms: int) -> list[Frame]:
+    def receive(self, frames: list[Frame], now_ms: int) -> list[Frame]:
         for frame in frames:
-            self.heard += self.link.receive(frame, now_ms)
-        return self.pack(now_ms)
+            self.received += self.link.receive(frame, now_ms)
+        return self.flush(now_ms)
 
 
-def pair() -> tuple[End, End]:
-    return End(HERE, THERE), End(THERE, HERE)
+def pair() -> tuple[LinkEnd, LinkEnd]:
+    return LinkEnd(HERE, THERE), LinkEnd(THERE, HERE)
 
 
-def receipt(ack: int) -> list[Frame]:
+def ack_frames(ack: int) -> list[Frame]:
     return [Frame(THERE, HERE, [], [], 0, ack)]
 
 
 def test_lost_message_is_resent_with_exponential_backoff() -> None:
     here, _ = pair()
-    here.post(1, 0)
-    said_at_ms = [0]
-    while len(said_at_ms) < 7:
+    here.send_ping(1, 0)
+    sent_at_ms = [0]
+    while len(sent_at_ms) < 7:
         deadline_ms = here.link.deadline_ms()
         assert deadline_ms is not None
-        assert here.pack(deadline_ms - 1) == []
-        assert [frame.reliable for frame in here.pack(deadline_ms)] == [[Ping(1)]]
-        said_at_ms.append(deadline_ms)
-    spans_ms = [after - before for before, after in pairwise(said_at_ms)]
-    assert spans_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
+        assert here.flush(deadline_ms - 1) == []
+        assert [frame.reliable for frame in here.flush(deadline_ms)] == [[Ping(1)]]
+        sent_at_ms.append(deadline_ms)
+    intervals_ms = [after - before for before, after in pairwise(sent_at_ms)]
+    assert intervals_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
 
 
 def test_new_message_after_outage_triggers_immediate_resend() -> None:
     here, there = pair()
-    here.post(1, 0)
+    here.send_ping(1, 0)
     now_ms = 0
     for _ in range(6):  # lose every resend, so that the backoff grows
         now_ms = here.link.deadline_ms() or 0
-        here.pack(now_ms)
+        here.flush(now_ms)
     now_ms += LAN.resend_ms * RESEND_MAX_FACTOR // 2
-    gap = there.hear(here.post(2, now_ms), now_ms)
-    assert there.heard == []
+    gap = there.receive(here.send_ping(2, now_ms), now_ms)
+    assert there.received == []
     assert [(frame.reliable, frame.ack) for frame in gap] == [([], 0)]
-    there.hear(here.hear(gap, now_ms), now_ms)
-    assert there.heard == [Ping(1), Ping(2)]
+    there.receive(here.receive(gap, now_ms), now_ms)
+    assert there.received == [Ping(1), Ping(2)]
 
 
 def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     here, _ = pair()
-    here.post(1, 0)
-    assert here.hear(receipt(0), STALE_MS - 1) == []
-    assert [frame.reliable for frame in here.hear(receipt(0), STALE_MS)] == [[Ping(1)]]
-    assert here.hear(receipt(0), 2 * STALE_MS - 1) == []
-    assert [frame.reliable for frame in here.hear(receipt(0), 2 * STALE_MS)] == [[Ping(1)]]
+    here.send_ping(1, 0)
+    assert here.receive(ack_frames(0), FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in here.receive(ack_frames(0), FAST_RESEND_MS)] == [[Ping(1)]]
+    assert here.receive(ack_frames(0), 2 * FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in here.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
 
 
 def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
     here, _ = pair()
-    here.post(1, 0)
-    here.post(2, STALE_MS)
-    assert here.hear(receipt(1), STALE_MS) == []
-    assert here.hear(receipt(1), 3 * STALE_MS - 1) == []
-    assert [frame.reliable for frame in here.hear(receipt(1), 3 * STALE_MS)] == [[Ping(2)]]
+    here.send_ping(1, 0)
+    here.send_ping(2, FAST_RESEND_MS)
+    assert here.receive(ack_frames(1), FAST_RESEND_MS) == []
+    assert here.receive(ack_frames(1), 3 * FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in here.receive(ack_frames(1), 3 * FAST_RESEND_MS)] == [[Ping(2)]]
 
 
 def test_slow_ack_after_outage_does_not_delay_resend() -> None:
     here, _ = pair()
-    here.post(1, 0)
-    here.post(2, 10)  # lost
-    here.post(3, 20)
-    assert here.hear(receipt(1), 9_000) == []  # the link measures the outage as a round trip
-    assert here.hear(receipt(1), 9_000) == []  # the ack for the third message shows the gap
+    here.send_ping(1, 0)
+    here.send_ping(2, 10)  # lost
+    here.send_ping(3, 20)
+    assert here.receive(ack_frames(1), 9_000) == []  # the link measures the outage as a round trip
+    assert here.receive(ack_frames(1), 9_000) == []  # the ack for the third message shows the gap
     deadline_ms = here.link.deadline_ms()
     assert deadline_ms is not None
     assert deadline_ms <= 9_000 + LAN.resend_ms
-    assert [frame.reliable for frame in here.pack(deadline_ms)] == [[Ping(2), Ping(3)]]
+    assert [frame.reliable for frame in here.flush(deadline_ms)] == [[Ping(2), Ping(3)]]
 
 
 def test_slow_round_trips_cause_no_resends() -> None:
@@ -116,18 +116,18 @@ def test_slow_round_trips_cause_no_resends() -> None:
     here, _ = pair()
     now_ms = 0
     for number in range(1, 4):
-        here.post(number, now_ms)
+        here.send_ping(number, now_ms)
         now_ms += 3 * LAN.resend_ms // 2 if number > 1 else LAN.resend_ms - 1
         assert (here.link.deadline_ms() or now_ms + 1) > now_ms
-        assert here.hear(receipt(number), now_ms) == []
+        assert here.receive(ack_frames(number), now_ms) == []
 
 
 def test_ack_on_data_frame_triggers_resend_only_after_timeout() -> None:
     here, there = pair()
-    here.post(1, 0)
-    assert not any(frame.reliable for frame in here.hear(there.post(1, 0), LAN.resend_ms - 1))
+    here.send_ping(1, 0)
+    assert not any(frame.reliable for frame in here.receive(there.send_ping(1, 0), LAN.resend_ms - 1))
     here.link.receive(Frame(THERE, HERE, [], [Ping(2)], 2, 0), LAN.resend_ms)
-    assert [frame.reliable for frame in here.pack(LAN.resend_ms)] == [[Ping(1)]]
+    assert [frame.reliable for frame in here.flush(LAN.resend_ms)] == [[Ping(1)]]
 
 
 def test_unreliable_messages_follow_all_reliable_frames() -> None:
@@ -136,22 +136,26 @@ def test_unreliable_messages_follow_all_reliable_frames() -> None:
     for number in range(3):
         here.outbox.send_reliable(here.other, Ping(number), LINK_FRAME_BYTES)
     here.outbox.send(here.other, Pong(7))
-    frames = here.pack(0)
-    assert [(len(it.reliable), it.messages) for it in frames] == [(1, []), (1, []), (1, [Pong(7)])]
+    frames = here.flush(0)
+    assert [(len(sent_frame.reliable), sent_frame.messages) for sent_frame in frames] == [
+        (1, []),
+        (1, []),
+        (1, [Pong(7)]),
+    ]
 
 
 def test_frame_without_receiver_carries_no_ack() -> None:
     here, _ = pair()
-    here.post(1, 0)
-    assert here.hear([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
+    here.send_ping(1, 0)
+    assert here.receive([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
 
 
 def test_repeated_ack_is_ignored_when_nothing_is_in_flight() -> None:
     here, _ = pair()
-    assert here.hear(receipt(0), 10_000) == []
-    here.post(1, 10_000)
-    here.hear(receipt(1), 10_010)
-    assert here.hear(receipt(1), 20_000) == []
+    assert here.receive(ack_frames(0), 10_000) == []
+    here.send_ping(1, 10_000)
+    here.receive(ack_frames(1), 10_010)
+    assert here.receive(ack_frames(1), 20_000) == []
     assert here.link.deadline_ms() is None
 
 
@@ -171,29 +175,29 @@ def test_query_right_after_outage_reaches_all_members() -> None:
         assert counted.unreachable == []
 
 
-SETTLED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
+REPORTS_ACKED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
 
 
 def test_report_ack_is_piggybacked_on_next_frame() -> None:
     here, there = pair()
-    here.outbox.send_reliable(THERE, SETTLED)
-    assert here.pack(0) == []
-    (frame,) = here.post(1, 5)
-    there.hear([frame], 5)
-    assert there.heard == [SETTLED, Ping(1)]
+    here.outbox.send_reliable(THERE, REPORTS_ACKED)
+    assert here.flush(0) == []
+    (frame,) = here.send_ping(1, 5)
+    there.receive([frame], 5)
+    assert there.received == [REPORTS_ACKED, Ping(1)]
 
 
 def test_report_ack_is_sent_alone_after_ack_delay() -> None:
     here, _ = pair()
     for now_ms in (0, 10):
-        here.outbox.send_reliable(THERE, SETTLED)
-        assert here.pack(now_ms) == []
+        here.outbox.send_reliable(THERE, REPORTS_ACKED)
+        assert here.flush(now_ms) == []
     assert here.link.deadline_ms() == ACK_DELAY_MS
-    assert [frame.reliable for frame in here.pack(ACK_DELAY_MS)] == [[SETTLED, SETTLED]]
+    assert [frame.reliable for frame in here.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
 
 
 def test_report_ack_is_piggybacked_on_unreliable_message() -> None:
     here, _ = pair()
-    here.outbox.send_reliable(THERE, SETTLED)
+    here.outbox.send_reliable(THERE, REPORTS_ACKED)
     here.outbox.send(THERE, Pong(1))
-    assert [(frame.messages, frame.reliable) for frame in here.pack(0)] == [([Pong(1)], [SETTLED])]
+    assert [(frame.messages, frame.reliable) for frame in here.flush(0)] == [([Pong(1)], [REPORTS_ACKED])]

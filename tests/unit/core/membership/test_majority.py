@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, formed
+from tests.unit.cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
 from zhero.core.membership.roster import MemberList
@@ -17,81 +17,81 @@ from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, Membe
 
 MAJORITY = Limits(majority=True)
 LAN = PROFILES["lan"]
-FENCE_MS = LAN.silence_ms + 2 * LAN.ping_ms
+LEASE_MS = LAN.silence_ms + 2 * LAN.ping_ms
 NAMES = ("a", "b", "c", "d", "e")
 LONG = TaskSpec("long", result_ttl_ms=3_600_000)
 
 
-def split(cluster: Cluster, *few: str) -> None:
+def partition(cluster: Cluster, *minority: str) -> None:
     """Cut the given nodes off from all others."""
-    for one in few:
+    for one in minority:
         for other in cluster.peers:
-            if other not in few:
+            if other not in minority:
                 cluster.cut(one, other)
 
 
-def of(cluster: Cluster, names: Sequence[str]) -> list[Peer]:
+def peers_named(cluster: Cluster, names: Sequence[str]) -> list[Peer]:
     return [cluster.peers[name] for name in names]
 
 
-def begun_at(cluster: Cluster, names: Sequence[str], since_ms: int) -> int:
-    return sum(it.peer in names and it.at_ms > since_ms for it in cluster.begun)
+def count_started_on(cluster: Cluster, names: Sequence[str], since_ms: int) -> int:
+    return sum(started.peer in names and started.at_ms > since_ms for started in cluster.started_runs)
 
 
 def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
-    cluster = formed(*NAMES, works_ms=100, limits=MAJORITY, specs=(TICK,))
+    cluster = form_cluster(*NAMES, run_duration_ms=100, limits=MAJORITY, specs=(TICK,))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 30)]
     cluster.run(50)
-    split(cluster, "a", "b")
-    cluster.run(FENCE_MS + LAN.heartbeat_ms)
+    partition(cluster, "a", "b")
+    cluster.run(LEASE_MS + LAN.heartbeat_ms)
     stopped_ms = cluster.now_ms
     cluster.run(30_000)
-    assert not begun_at(cluster, "ab", stopped_ms)
-    assert begun_at(cluster, "cde", stopped_ms)
-    for peer in of(cluster, "ab"):
+    assert not count_started_on(cluster, "ab", stopped_ms)
+    assert count_started_on(cluster, "cde", stopped_ms)
+    for peer in peers_named(cluster, "ab"):
         peer.put("t")
         assert peer.answer == Refused(
             Refusal.NO_MAJORITY, 'only 2 of 5 members are reachable, and partition is "majority"'
         )
-        assert len(peer.told(MajorityLost)) == 1
-        status = peer.hear(GetStatus())
+        assert len(peer.events_of(MajorityLost)) == 1
+        status = peer.ask_and_wait(GetStatus())
         assert isinstance(status, ClusterStatus)
-        assert {it.member.name for it in status.members if it.fenced} == {"a", "b"}
+        assert {item.member.name for item in status.members if item.fenced} == {"a", "b"}
     jobs += (new := cluster.peers["d"].put("t", 10))
     cluster.until(lambda: isinstance(cluster.peers["d"].answer, Accepted))
-    cluster.until(lambda: {it.run.job for it in cluster.runs_of(new)} == set(new))
-    rounds = [it.run.job for it in cluster.begun if it.run.header.task == "tick"]
-    assert len(rounds) == len(set(rounds))
+    cluster.until(lambda: {item.run.job for item in cluster.runs_of(new)} == set(new))
+    occurrences = [item.run.job for item in cluster.started_runs if item.run.header.task == "tick"]
+    assert len(occurrences) == len(set(occurrences))
     cluster.heal()
     cluster.run(60_000)
-    assert all(len(peer.told(MajorityRegained)) == 1 for peer in of(cluster, "ab"))
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    split_ran = cluster.repeats(jobs)
-    assert all(it.at_ms <= stopped_ms for it in cluster.runs_of(split_ran) if it.run.attempt == 1)
-    rounds = [it.run.job for it in cluster.begun if it.run.header.task == "tick"]
-    assert len(rounds) == len(set(rounds))
-    assert sum(peer.owns for peer in cluster.peers.values()) == 1
+    assert all(len(peer.events_of(MajorityRegained)) == 1 for peer in peers_named(cluster, "ab"))
+    assert {item.run.job for item in cluster.runs_of(jobs)} == set(jobs)
+    split_ran = cluster.repeated_jobs(jobs)
+    assert all(item.at_ms <= stopped_ms for item in cluster.runs_of(split_ran) if item.run.attempt == 1)
+    occurrences = [item.run.job for item in cluster.started_runs if item.run.header.task == "tick"]
+    assert len(occurrences) == len(set(occurrences))
+    assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
 
 
 def test_jobs_repeated_across_partition_get_higher_attempt_numbers() -> None:
     """Every job runs. One that the minority had not started is started by the majority."""
-    cluster = formed(*NAMES, works_ms=40, limits=MAJORITY)
+    cluster = form_cluster(*NAMES, run_duration_ms=40, limits=MAJORITY)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 40)]
     cluster.run(20)
-    split(cluster, "d", "e")
+    partition(cluster, "d", "e")
     cluster.run(40_000)
     cluster.heal()
     cluster.run(60_000)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    for job in cluster.repeats(jobs):  # assigned across the partition, so its result was unknown
+    assert {item.run.job for item in cluster.runs_of(jobs)} == set(jobs)
+    for job in cluster.repeated_jobs(jobs):  # assigned across the partition, so its result was unknown
         first, *again = cluster.runs_of([job])
-        assert all(it.run.attempt > first.run.attempt for it in again)
+        assert all(item.run.attempt > first.run.attempt for item in again)
 
 
 def test_older_of_two_nodes_continues_in_partition() -> None:
-    cluster = formed("a", "b", limits=MAJORITY)
+    cluster = form_cluster("a", "b", limits=MAJORITY)
     old, young = sorted(cluster.peers.values(), key=lambda peer: peer.engine.members(0)[0].member.name != peer.name)
-    split(cluster, "a")
+    partition(cluster, "a")
     cluster.run(12_000)
     for peer in (old, young):
         peer.put("t")
@@ -102,9 +102,9 @@ def test_older_of_two_nodes_continues_in_partition() -> None:
 
 def test_isolated_node_finds_peers_that_restarted_meanwhile() -> None:
     """Without a majority the node declares no member dead, and the restarted peers do not know it."""
-    cluster = formed("a", "b", "c", limits=MAJORITY)
-    split(cluster, "c")
-    cluster.run(FENCE_MS + LAN.heartbeat_ms)
+    cluster = form_cluster("a", "b", "c", limits=MAJORITY)
+    partition(cluster, "c")
+    cluster.run(LEASE_MS + LAN.heartbeat_ms)
     cluster.kill("a")
     cluster.kill("b")
     cluster.run(100)
@@ -112,11 +112,11 @@ def test_isolated_node_finds_peers_that_restarted_meanwhile() -> None:
     cluster.restart("b", "a")
     cluster.run(30_000)
     cluster.heal()
-    cluster.until(lambda: all(len(cluster.peers[name].view) == 3 for name in "abc"), 3 * LAN.retry_ms)
+    cluster.until(lambda: all(len(cluster.peers[name].member_names) == 3 for name in "abc"), 3 * LAN.retry_ms)
 
 
 def test_slowly_shrinking_cluster_keeps_its_majority() -> None:
-    cluster = formed(*NAMES, limits=MAJORITY)
+    cluster = form_cluster(*NAMES, limits=MAJORITY)
     for name in "abc":
         cluster.kill(name)
         cluster.run(DEAD_VOTER_RETENTION_MS + 15_000)
@@ -126,9 +126,9 @@ def test_slowly_shrinking_cluster_keeps_its_majority() -> None:
 
 
 def test_members_that_left_stop_counting_as_voters() -> None:
-    cluster = formed(*NAMES, limits=MAJORITY)
+    cluster = form_cluster(*NAMES, limits=MAJORITY)
     for name in "abcd":
-        cluster.peers[name].hear(Leave(0))
+        cluster.peers[name].ask_and_wait(Leave(0))
         cluster.kill(name)
         cluster.run(500)
     cluster.run(1_000)
@@ -137,7 +137,7 @@ def test_members_that_left_stop_counting_as_voters() -> None:
 
 
 def test_survivor_of_mass_failure_waits_for_new_members() -> None:
-    cluster = formed("a", "b", "c", limits=MAJORITY)
+    cluster = form_cluster("a", "b", "c", limits=MAJORITY)
     jobs = cluster.peers["c"].put("t", 20)
     cluster.run(200)
     cluster.kill("a")
@@ -147,19 +147,19 @@ def test_survivor_of_mass_failure_waits_for_new_members() -> None:
     last.put("t")
     assert isinstance(last.answer, Refused)
     new = cluster.start("d", "c")
-    new.works_ms = 5
+    new.run_duration_ms = 5
     new.define(TaskSpec("t"))
     cluster.run(5_000)
     jobs += last.put("t", 5)
     cluster.run(10_000)
     assert isinstance(last.answer, Accepted)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
+    assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
 
 
 def test_callers_wait_limited_time_for_first_quorum() -> None:
     cluster = Cluster(Limits(majority=True, quorum=2))
     one = cluster.start("a", "b")
-    one.works_ms = 5
+    one.run_duration_ms = 5
     one.define(TaskSpec("t"))
     one.put("t")
     cluster.run(9_000)
@@ -171,144 +171,146 @@ def test_callers_wait_limited_time_for_first_quorum() -> None:
     early = two.put("t", 3)
     cluster.run(5_000)
     assert isinstance(two.answer, Accepted)
-    assert cluster.shares(early).keys() == {"a"}
+    assert cluster.runs_by_peer(early).keys() == {"a"}
 
 
 def test_single_node_is_its_own_majority() -> None:
     cluster = Cluster(MAJORITY)
     one = cluster.start("a")
-    one.works_ms = 5
+    one.run_duration_ms = 5
     one.define(TaskSpec("t"))
     one.put("t")
     assert isinstance(one.answer, Accepted)
 
 
 def test_one_way_connection_grants_no_lease() -> None:
-    cluster = formed("a", "b", "c", limits=MAJORITY, works_ms=20)
+    cluster = form_cluster("a", "b", "c", limits=MAJORITY, run_duration_ms=20)
     for other in "bc":
         cluster.cut(other, "a", both=False)  # a can send, but receives nothing
-    cluster.run(FENCE_MS + 1_000)
+    cluster.run(LEASE_MS + 1_000)
     cluster.peers["a"].put("t")
     assert isinstance(cluster.peers["a"].answer, Refused)
 
 
 def test_takeover_waits_for_lease_of_killed_primary() -> None:
-    cluster = formed("a", "b", "c", limits=MAJORITY, works_ms=500)
+    cluster = form_cluster("a", "b", "c", limits=MAJORITY, run_duration_ms=500)
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(200)
     cluster.kill("a")
     killed_ms = cluster.now_ms
     cluster.run(20_000)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    taken = [it.at_ms for it in cluster.begun if it.at_ms > killed_ms and it.run.epoch > 1]
-    assert min(taken) >= killed_ms + FENCE_MS
+    assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
+    taken = [started.at_ms for started in cluster.started_runs if started.at_ms > killed_ms and started.run.epoch > 1]
+    assert min(taken) >= killed_ms + LEASE_MS
 
 
 def test_takeover_proceeds_when_primary_restarts_without_journal() -> None:
-    cluster = formed("a", "b", "c", works_ms=60_000, limits=MAJORITY)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=60_000, limits=MAJORITY)
     jobs = cluster.peers["a"].put("t", 30)
     cluster.run(50)
     cluster.kill("a")
     cluster.run(500)
     # The new process has the same node id but no journal, so it neither knows these jobs nor sends a query.
     old = cluster.peers.pop("a")
-    cluster.start("a", "b", "c", node=old.life.node)
+    cluster.start("a", "b", "c", node=old.incarnation.node)
     cluster.run(10_000)
-    kept = {job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.live()}
-    assert kept == set(jobs)
-    assert [peer.owns for peer in cluster.peers.values() if peer.running].count(True) == 1
+    stored = {job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.live()}
+    assert stored == set(jobs)
+    assert [peer.is_owner for peer in cluster.peers.values() if peer.running].count(True) == 1
 
 
 @pytest.mark.parametrize("mode", ["majority", "available"])
 def test_first_restarted_node_waits_only_in_majority_mode(mode: str) -> None:
     limits = Limits(majority=mode == "majority")
-    cluster = formed("a", "b", "c", limits=limits, disks=True, works_ms=None)
+    cluster = form_cluster("a", "b", "c", limits=limits, disks=True, run_duration_ms=None)
     jobs = cluster.peers["a"].put("t", 10)
     cluster.run(500)
     for name in "abc":
         cluster.kill(name)
     cluster.run(100)
     alone = cluster.restart("a", "b", "c")
-    alone.works_ms = 5
+    alone.run_duration_ms = 5
     alone.define(TaskSpec("t"))
     cluster.run(20_000)
     assert bool(cluster.runs_of(jobs)) is (mode == "available")
     other = cluster.restart("b", "a", "c")
-    other.works_ms = 5
+    other.run_duration_ms = 5
     other.define(TaskSpec("t"))
     cluster.run(30_000)
-    assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    assert not cluster.repeats(jobs)
+    assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
+    assert not cluster.repeated_jobs(jobs)
 
 
 # --- counting votes ---------------------------------------------------------------------------------------------------
 
 
 def member(number: int, boot: int = 1) -> MemberInfo:
-    life = Incarnation(NodeId(number.to_bytes(16)), boot, 0)
-    return MemberInfo(life, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
+    incarnation = Incarnation(NodeId(number.to_bytes(16)), boot, 0)
+    return MemberInfo(incarnation, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
 
 
-def licence_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:
+def majority_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:
     """Return the lease state and the member list of node 1 in a cluster of `count` members."""
-    roster = MemberList(member(1))
-    roster.set_counters(roster.local, 1, 1)
+    member_list = MemberList(member(1))
+    member_list.set_counters(member_list.local, 1, 1)
     for number in range(2, count + 1):
-        roster.add(MemberUpdate(member(number), MemberState.ALIVE, 0, number), 0)
-    majority = Majority(roster, LAN, Limits(majority=True, quorum=quorum), Outbox())
+        member_list.add(MemberUpdate(member(number), MemberState.ALIVE, 0, number), 0)
+    majority = Majority(member_list, LAN, Limits(majority=True, quorum=quorum), Outbox())
     majority.update_lease(1)
-    return majority, roster
+    return majority, member_list
 
 
-def vouch(majority: Majority, *numbers: int, at_ms: int) -> bool:
+def grant(majority: Majority, *numbers: int, at_ms: int) -> bool:
     for number in numbers:
         majority.record_grant(member(number).incarnation, at_ms, at_ms)
     majority.update_lease(at_ms)
     return majority.has_lease
 
 
-@pytest.mark.parametrize(("members", "vouching", "holds"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)])
-def test_majority_is_more_than_half_or_half_with_oldest(members: int, vouching: int, holds: bool) -> None:
-    majority, _ = licence_of(members)
-    assert vouch(majority, *range(2, 2 + vouching), at_ms=1_000) is holds
+@pytest.mark.parametrize(
+    ("members", "grant_count", "has_lease"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)]
+)
+def test_majority_is_more_than_half_or_half_with_oldest(members: int, grant_count: int, has_lease: bool) -> None:
+    majority, _ = majority_of(members)
+    assert grant(majority, *range(2, 2 + grant_count), at_ms=1_000) is has_lease
 
 
 def test_lease_expires_without_new_grants() -> None:
-    majority, _ = licence_of(3)
-    assert vouch(majority, 2, at_ms=1_000)
-    majority.update_lease(1_000 + FENCE_MS - 1)
+    majority, _ = majority_of(3)
+    assert grant(majority, 2, at_ms=1_000)
+    majority.update_lease(1_000 + LEASE_MS - 1)
     assert majority.has_lease
-    majority.update_lease(1_000 + FENCE_MS)
+    majority.update_lease(1_000 + LEASE_MS)
     assert not majority.has_lease
 
 
 def test_grant_with_future_timestamp_is_ignored() -> None:
-    majority, _ = licence_of(3)
+    majority, _ = majority_of(3)
     majority.record_grant(member(2).incarnation, 999_999, 1_000)
     majority.update_lease(1_000)
     assert not majority.has_lease
 
 
 def test_rejoining_discards_all_grants() -> None:
-    majority, _ = licence_of(3)
-    assert vouch(majority, 2, 3, at_ms=1_000)
+    majority, _ = majority_of(3)
+    assert grant(majority, 2, 3, at_ms=1_000)
     majority.reset_after_rejoin()
     majority.update_lease(1_001)
     assert not majority.has_lease
 
 
 def test_dead_voters_expire_only_while_node_has_lease() -> None:
-    majority, roster = licence_of(5)
-    assert vouch(majority, 2, 3, at_ms=1_000)
+    majority, member_list = majority_of(5)
+    assert grant(majority, 2, 3, at_ms=1_000)
     for number in (4, 5):
-        row = roster.get(member(number).incarnation)
-        assert row is not None
-        roster.remove(row, MemberState.DEAD, 1_000)
+        entry = member_list.get(member(number).incarnation)
+        assert entry is not None
+        member_list.remove(entry, MemberState.DEAD, 1_000)
     majority.update_lease(1_100)
-    assert not vouch(majority, 2, at_ms=1_000 + FENCE_MS + 500)  # two of five
+    assert not grant(majority, 2, at_ms=1_000 + LEASE_MS + 500)  # two of five
     majority.update_lease(1_000 + 3 * DEAD_VOTER_RETENTION_MS)
-    assert not vouch(majority, 2, at_ms=1_000 + 3 * DEAD_VOTER_RETENTION_MS)
-    assert vouch(majority, 2, 3, at_ms=40_000)
+    assert not grant(majority, 2, at_ms=1_000 + 3 * DEAD_VOTER_RETENTION_MS)
+    assert grant(majority, 2, 3, at_ms=40_000)
     for at_ms in range(41_000, 40_000 + DEAD_VOTER_RETENTION_MS + 1_000, 1_000):
-        assert vouch(majority, 2, 3, at_ms=at_ms)
-    assert vouch(majority, 2, at_ms=60_000)  # two of three
+        assert grant(majority, 2, 3, at_ms=at_ms)
+    assert grant(majority, 2, at_ms=60_000)  # two of three

@@ -64,9 +64,9 @@ def three() -> tuple[Cluster, Peer, Peer, Peer]:
     cluster = Cluster()
     peers = cluster.start("a"), cluster.start("b", "a"), cluster.start("c", "a")
     cluster.run(3_000)
-    assert [peer.view for peer in peers] == [["a", "b", "c"]] * 3
+    assert [peer.member_names for peer in peers] == [["a", "b", "c"]] * 3
     for peer in peers:
-        peer.facts.clear()
+        peer.events.clear()
     return cluster, *peers
 
 
@@ -87,8 +87,8 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
     cluster.run(100)
     late = cluster.start("c", "b")
     cluster.run(100)
-    assert {tuple(peer.view) for peer in cluster.peers.values()} == {("a", "b", "c")}
-    assert late.told(Joined) == [Joined(3, 1)]
+    assert {tuple(peer.member_names) for peer in cluster.peers.values()} == {("a", "b", "c")}
+    assert late.events_of(Joined) == [Joined(3, 1)]
     assert [status.join_number for status in late.engine.members(cluster.now_ms)] == [1, 2, 3]
 
 
@@ -96,13 +96,13 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
 @pytest.mark.parametrize("seeds", ["a", "silent a"])
 def test_new_member_starts_waiting_job_without_any_resend(seeds: str, has_disk: bool) -> None:
     cluster = Cluster()
-    home = cluster.start("a", slots=0, has_disk=has_disk)
-    home.define(HELLO)
-    jobs = home.put("hello")  # with the replica, the messages to a new member need several frames
+    primary = cluster.start("a", slots=0, has_disk=has_disk)
+    primary.define(HELLO)
+    jobs = primary.put("hello")  # with the replica, the messages to a new member need several frames
     cluster.run(1_000)
     worker = cluster.start("b", *seeds.split(), has_disk=has_disk)
     worker.define(HELLO)
-    cluster.run(10 * cluster.way_ms)
+    cluster.run(10 * cluster.latency_ms)
     assert [run.job for run in worker.runs] == jobs
 
 
@@ -111,10 +111,10 @@ def test_nodes_starting_together_form_one_cluster() -> None:
     names = [f"n{number}" for number in range(20)]
     peers = [cluster.start(name, *(other for other in names if other != name)) for name in names]
     cluster.run(2_000)
-    assert {tuple(sorted(peer.view)) for peer in peers} == {tuple(sorted(names))}
+    assert {tuple(sorted(peer.member_names)) for peer in peers} == {tuple(sorted(names))}
     numbers = [status.join_number for status in peers[7].engine.members(cluster.now_ms)]
     assert numbers.count(1) == 1
-    assert peers[0].told(Joined)[0].join_number == 1  # it was started first
+    assert peers[0].events_of(Joined)[0].join_number == 1  # it was started first
 
 
 def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
@@ -130,7 +130,7 @@ def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
     assert early.replies[ref] == Accepted([JobId(7)])
     late = cluster.start("b", "a")
     cluster.run(1_000)
-    assert early.view == late.view == ["a", "b"]
+    assert early.member_names == late.member_names == ["a", "b"]
 
 
 def test_leaving_before_joining_refuses_waiting_callers() -> None:
@@ -150,7 +150,7 @@ def test_two_clusters_merge_through_common_member() -> None:
     cluster.run(2_000)
     link = cluster.start("m", "b", "y")
     cluster.run(5_000)
-    assert {tuple(sorted(peer.view)) for peer in [*one, *other, link]} == {("a", "b", "m", "x", "y")}
+    assert {tuple(sorted(peer.member_names)) for peer in [*one, *other, link]} == {("a", "b", "m", "x", "y")}
 
 
 def test_task_table_reaches_other_members() -> None:
@@ -176,8 +176,8 @@ def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
     cluster.kill(names[-1])
     cluster.run(500)
     for peer in peers[:-1]:
-        assert peer.view == names[:-1]
-        assert {fact.cause for fact in peer.told(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
+        assert peer.member_names == names[:-1]
+        assert {event.cause for event in peer.events_of(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
 
 
 def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
@@ -185,18 +185,18 @@ def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
     b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
     cluster.run(LAN.refused_ms + 20)
-    assert [fact.cause for fact in a.told(PeerDied)] == [DeathCause.REFUSED]
-    assert c.life not in a.links
+    assert [event.cause for event in a.events_of(PeerDied)] == [DeathCause.REFUSED]
+    assert c.incarnation not in a.links
 
 
 def test_successful_probe_by_another_member_overrules_refusal() -> None:
     cluster, a, _, c = three()
-    a.hear_lost(c.life)
-    a.do(lambda now_ms: a.engine.handle_probe_result(c.life, ProbeResult.GONE, now_ms))
+    a.report_connection_lost(c.incarnation)
+    a.do(lambda now_ms: a.engine.handle_probe_result(c.incarnation, ProbeResult.GONE, now_ms))
     assert any(isinstance(message, IndirectProbe) for frame in cluster.frames[-3:] for message in frame.messages)
     cluster.run(1_000)
-    assert a.told(PeerDied) == []
-    assert a.view == ["a", "b", "c"]
+    assert a.events_of(PeerDied) == []
+    assert a.member_names == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -211,15 +211,15 @@ def test_briefly_refusing_firewall_causes_no_death(size: int, span_ms: int) -> N
     for peer in peers[:-1]:
         cluster.cut(peer.name, last.name)
         cluster.refused |= {(peer.name, last.name), (last.name, peer.name)}
-        peer.hear_lost(last.life)
-        last.hear_lost(peer.life)
+        peer.report_connection_lost(last.incarnation)
+        last.report_connection_lost(peer.incarnation)
     cluster.run(span_ms)
     cluster.heal()
     cluster.refused.clear()
     cluster.run(10_000)
     for peer in peers:
-        assert peer.view == names
-        assert peer.told(PeerDied) == []
+        assert peer.member_names == names
+        assert peer.events_of(PeerDied) == []
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -232,8 +232,8 @@ def test_kill_on_another_host_is_detected_in_about_a_second(size: int) -> None:
     cluster.kill(names[-1])
     cluster.run(LAN.refused_ms + 1_100)
     for peer in peers[:-1]:
-        assert {fact.cause for fact in peer.told(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
-        assert peer.view == names[:-1]
+        assert {event.cause for event in peer.events_of(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
+        assert peer.member_names == names[:-1]
 
 
 def test_refused_probe_is_ignored_before_first_heartbeat() -> None:
@@ -241,11 +241,11 @@ def test_refused_probe_is_ignored_before_first_heartbeat() -> None:
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
     b = cluster.start("b")
-    a.do(lambda now_ms: a.engine.receive(_frame_of_join(b), now_ms))
-    assert a.view == ["a", "b"]
-    a.hear_lost(b.life)
+    a.do(lambda now_ms: a.engine.receive(_join_frame(b), now_ms))
+    assert a.member_names == ["a", "b"]
+    a.report_connection_lost(b.incarnation)
     cluster.run(10)
-    assert a.told(PeerDied) == []  # its address may be reachable only from its own host
+    assert a.events_of(PeerDied) == []  # its address may be reachable only from its own host
 
 
 def test_messages_in_same_frame_as_join_request_are_handled() -> None:
@@ -254,67 +254,69 @@ def test_messages_in_same_frame_as_join_request_are_handled() -> None:
     cluster.cut("b", "a", both=False)
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
-    frame = _frame_of_join(b)
-    frame.messages.append(MemberUpdates([replace(_rumour_of(c), join_number=3)]))
+    frame = _join_frame(b)
+    frame.messages.append(MemberUpdates([replace(_update_of(c), join_number=3)]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    assert a.view == ["a", "b", "c"]
+    assert a.member_names == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("text", ["c\n! died a", "\x1b[31mc", "c\u2028d", "c" * (MEMBER_TEXT_MAX_LENGTH + 1)])
 def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> None:
     cluster = Cluster()
-    cluster.mad.update("bc")
+    cluster.faulty.update("bc")
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
-    other = replace(_rumour_of(c), join_number=3)
-    frame = _frame_of_join(b)
+    other = replace(_update_of(c), join_number=3)
+    frame = _join_frame(b)
     frame.messages.append(MemberUpdates([replace(other, member=replace(other.member, name=text))]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    assert a.view == ["a", "b"]
-    itself = replace(_rumour_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
-    a.do(lambda now_ms: a.engine.receive(Frame(c.life, None, [SyncMembers([itself], False)]), now_ms))
-    assert a.view == ["a", "b"]
-    assert sum(isinstance(fact, PeerMisbehaved) for fact in a.facts) >= 2
+    assert a.member_names == ["a", "b"]
+    itself = replace(_update_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
+    a.do(lambda now_ms: a.engine.receive(Frame(c.incarnation, None, [SyncMembers([itself], False)]), now_ms))
+    assert a.member_names == ["a", "b"]
+    assert sum(isinstance(event, PeerMisbehaved) for event in a.events) >= 2
 
 
 @pytest.mark.parametrize("number", [-1, NUMBER_MAX + 1, 2**63, 2**64 - 1])
 @pytest.mark.parametrize("field", ["joined", "count", "boot", "life", "pid"])
 def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int) -> None:
     cluster = Cluster()
-    cluster.mad.update("bc")
+    cluster.faulty.update("bc")
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
-    told = replace(_rumour_of(c), join_number=3)
+    update = replace(_update_of(c), join_number=3)
     if field in ("joined", "count"):
-        told = replace(told, **{field: number})
+        update = replace(update, **{field: number})
     elif field == "pid":
-        told = replace(told, member=replace(told.member, pid=number))
+        update = replace(update, member=replace(update.member, pid=number))
     else:
-        told = replace(
-            told, member=replace(told.member, incarnation=told.member.incarnation._replace(**{field: number}))
+        update = replace(
+            update, member=replace(update.member, incarnation=update.member.incarnation._replace(**{field: number}))
         )
-    frame = _frame_of_join(b)
-    frame.messages += [MemberUpdates([told]), SyncMembers([_rumour_of(b), told], False)]
+    frame = _join_frame(b)
+    frame.messages += [MemberUpdates([update]), SyncMembers([_update_of(b), update], False)]
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    a.do(lambda now_ms: a.engine.receive(Frame(told.member.incarnation, None, [SyncMembers([told], False)]), now_ms))
-    assert a.view == ["a", "b"]
-    assert len(a.told(PeerMisbehaved)) == 3
+    a.do(
+        lambda now_ms: a.engine.receive(Frame(update.member.incarnation, None, [SyncMembers([update], False)]), now_ms)
+    )
+    assert a.member_names == ["a", "b"]
+    assert len(a.events_of(PeerMisbehaved)) == 3
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
 @pytest.mark.parametrize("field", ["joined", "slots", "held", "age_ms", "at_ms", "full"])
 def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
-    cluster.mad.add("b")
-    beat = b.engine.make_heartbeat(cluster.now_ms).messages[0]
+    cluster.faulty.add("b")
+    heartbeat = b.engine.make_heartbeat(cluster.now_ms).messages[0]
     for number in (-1, 2**64 - 1):
-        frame = Frame(b.life, None, [replace(beat, **{field: number})])
+        frame = Frame(b.incarnation, None, [replace(heartbeat, **{field: number})])
         a.do(lambda now_ms, frame=frame: a.engine.receive(frame, now_ms))
-    assert len(a.told(PeerMisbehaved)) == 2
+    assert len(a.events_of(PeerMisbehaved)) == 2
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
@@ -323,19 +325,19 @@ def test_node_can_join_after_highest_possible_join_number() -> None:
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
     b = cluster.start("b")
-    highest = replace(_rumour_of(b), join_number=NUMBER_MAX)
-    a.do(lambda now_ms: a.engine.receive(Frame(b.life, None, [SyncMembers([highest], False)]), now_ms))
+    highest = replace(_update_of(b), join_number=NUMBER_MAX)
+    a.do(lambda now_ms: a.engine.receive(Frame(b.incarnation, None, [SyncMembers([highest], False)]), now_ms))
     c = cluster.start("c", "a")
     cluster.run(1_000)
-    assert "c" in a.view
+    assert "c" in a.member_names
     assert c.engine.has_joined
 
 
-def _frame_of_join(peer: Peer) -> Frame:
-    return Frame(peer.life, None, [SyncMembers([_rumour_of(peer)], False)])
+def _join_frame(peer: Peer) -> Frame:
+    return Frame(peer.incarnation, None, [SyncMembers([_update_of(peer)], False)])
 
 
-def _rumour_of(peer: Peer) -> MemberUpdate:
+def _update_of(peer: Peer) -> MemberUpdate:
     return MemberUpdate(peer.engine.me, MemberState.ALIVE, 0, 0)
 
 
@@ -345,22 +347,25 @@ def test_stopped_node_is_suspected_then_declared_dead() -> None:
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
     assert [status.state for status in a.engine.members(cluster.now_ms)][2] is MemberState.SUSPECT
     cluster.run(LAN.suspicion_ms + 1_500)
-    assert a.view == b.view == ["a", "b"]
-    assert {fact.cause for fact in a.told(PeerDied) + b.told(PeerDied)} <= {DeathCause.SILENT, DeathCause.REPORTED}
+    assert a.member_names == b.member_names == ["a", "b"]
+    assert {event.cause for event in a.events_of(PeerDied) + b.events_of(PeerDied)} <= {
+        DeathCause.SILENT,
+        DeathCause.REPORTED,
+    }
 
 
 def test_briefly_stopped_node_refutes_suspicion() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(4_500)
-    assert a.told(PeerSuspected)
+    assert a.events_of(PeerSuspected)
     c.stopped = False
     cluster.run(1_000)
-    assert a.told(SuspicionCleared)
-    assert b.told(SuspicionCleared)
-    assert a.told(PeerDied) == []
-    assert c.life.rejoin_count == 0
-    assert [type(fact) for fact in c.facts if isinstance(fact, ProcessPaused | MembershipConfirmed)] == [
+    assert a.events_of(SuspicionCleared)
+    assert b.events_of(SuspicionCleared)
+    assert a.events_of(PeerDied) == []
+    assert c.incarnation.rejoin_count == 0
+    assert [type(event) for event in c.events if isinstance(event, ProcessPaused | MembershipConfirmed)] == [
         ProcessPaused,
         MembershipConfirmed,
     ]
@@ -368,12 +373,12 @@ def test_briefly_stopped_node_refutes_suspicion() -> None:
 
 def test_paused_node_is_confirmed_despite_slow_ping_replies() -> None:
     cluster, _, _, c = three()
-    cluster.way_ms = LAN.ping_ms
+    cluster.latency_ms = LAN.ping_ms
     c.stopped = True
     cluster.run(4_500)
     c.stopped = False
     cluster.run(3 * LAN.ping_ms)
-    assert [type(fact) for fact in c.facts if isinstance(fact, ProcessPaused | MembershipConfirmed)] == [
+    assert [type(event) for event in c.events if isinstance(event, ProcessPaused | MembershipConfirmed)] == [
         ProcessPaused,
         MembershipConfirmed,
     ]
@@ -383,13 +388,13 @@ def test_node_declared_dead_rejoins_as_next_incarnation() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(12_000)
-    assert a.view == ["a", "b"]
+    assert a.member_names == ["a", "b"]
     c.stopped = False
     cluster.run(3_000)
-    assert a.view == b.view == c.view == ["a", "b", "c"]
-    assert c.life.rejoin_count == 1
-    assert c.told(Rejoined) == [Rejoined(c.life)]
-    assert a.life.rejoin_count == b.life.rejoin_count == 0
+    assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
+    assert c.incarnation.rejoin_count == 1
+    assert c.events_of(Rejoined) == [Rejoined(c.incarnation)]
+    assert a.incarnation.rejoin_count == b.incarnation.rejoin_count == 0
 
 
 def test_rejoined_node_keeps_its_running_job() -> None:
@@ -403,17 +408,22 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     cluster.run(12_000)
     c.stopped = False
     cluster.run(3_000)
-    assert c.life.rejoin_count == 1
+    assert c.incarnation.rejoin_count == 1
     ref = a.ask(ListJobs())
     cluster.run(50)
     listed = a.replies[ref]
     assert isinstance(listed, JobList)
     (info,) = listed.jobs  # a broadcast's child job is lost with its member
-    assert (info.job, info.node, info.primary, info.state) == (JobId(7), c.life, a.life, JobState.ASSIGNED)
+    assert (info.job, info.node, info.primary, info.state) == (
+        JobId(7),
+        c.incarnation,
+        a.incarnation,
+        JobState.ASSIGNED,
+    )
     assert len(c.runs) == 2
-    said = len(cluster.frames)
+    sent = len(cluster.frames)
     cluster.run(3_000)
-    assert len(cluster.frames) - said < 10
+    assert len(cluster.frames) - sent < 10
     ref = b.ask(AwaitResult(JobId(7)))
     cluster.run(10)
     c.do(partial(c.engine.handle_finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
@@ -423,41 +433,41 @@ def test_rejoined_node_keeps_its_running_job() -> None:
 
 def test_node_with_blocked_loop_is_lagging_not_dead() -> None:
     cluster, a, b, c = three()
-    c.age_from_ms = cluster.now_ms
+    c.blocked_since_ms = cluster.now_ms
     cluster.run(30_000)
-    assert [fact.lagging for fact in a.told(PeerLagging)] == [True]
-    assert a.told(PeerSuspected) == b.told(PeerSuspected) == []
-    c.age_from_ms = None
+    assert [event.lagging for event in a.events_of(PeerLagging)] == [True]
+    assert a.events_of(PeerSuspected) == b.events_of(PeerSuspected) == []
+    c.blocked_since_ms = None
     cluster.run(3_000)
-    assert [fact.lagging for fact in a.told(PeerLagging)] == [True, False]
-    assert c.told(PeerSuspected) == []  # a local pause does not count as the silence of others
+    assert [event.lagging for event in a.events_of(PeerLagging)] == [True, False]
+    assert c.events_of(PeerSuspected) == []  # a local pause does not count as the silence of others
 
 
 def test_repeatedly_blocked_loop_is_reported_as_lagging_once() -> None:
     cluster, a, _, c = three()
     for _ in range(10):
-        c.age_from_ms = cluster.now_ms
+        c.blocked_since_ms = cluster.now_ms
         cluster.run(2_000)
-        c.age_from_ms = None
+        c.blocked_since_ms = None
         cluster.run(1)
-    assert [fact.lagging for fact in a.told(PeerLagging)] == [True]
+    assert [event.lagging for event in a.events_of(PeerLagging)] == [True]
 
 
 def test_new_process_on_same_port_replaces_old_member() -> None:
     cluster, a, b, c = three()
     new = cluster.restart("c", "a")
     cluster.run(1_000)
-    assert a.view == b.view == new.view == ["a", "b", "c"]
-    assert c.life not in a.links
-    assert new.life in a.links
+    assert a.member_names == b.member_names == new.member_names == ["a", "b", "c"]
+    assert c.incarnation not in a.links
+    assert new.incarnation in a.links
 
 
 def test_restarted_node_without_seeds_is_found_by_former_peers() -> None:
     cluster, _, b, _ = three()
     new = cluster.restart("a")
     cluster.run(4_000)  # less than the time to declare the old process dead
-    assert new.view == b.view
-    assert sorted(b.view) == ["a", "b", "c"]
+    assert new.member_names == b.member_names
+    assert sorted(b.member_names) == ["a", "b", "c"]
 
 
 def test_fifty_restarts_leave_no_stale_members() -> None:
@@ -467,7 +477,7 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
         cluster.run(400)
         cluster.restart("c", "a")
         cluster.run(1_000)
-    assert a.view == b.view == ["a", "b", "c"]
+    assert a.member_names == b.member_names == ["a", "b", "c"]
     assert len(a.links) == 2
 
 
@@ -476,14 +486,14 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
 
 def test_refutation_is_repeated_to_member_that_missed_it() -> None:
     cluster, a, b, c = three()
-    _accuse(a, b, count=1)
-    assert {(to, told.refute_count) for to, told in _refutations(a)} == {(b.life, 2), (c.life, 2)}
+    _send_suspicion(a, b, count=1)
+    assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 2), (c.incarnation, 2)}
     cluster.frames.clear()
-    _accuse(a, b, count=1)
-    assert [(to, told.refute_count) for to, told in _refutations(a)] == [(b.life, 2)]
+    _send_suspicion(a, b, count=1)
+    assert [(to, update.refute_count) for to, update in _refutations(a)] == [(b.incarnation, 2)]
     cluster.frames.clear()
-    _accuse(a, c, count=2)
-    assert {(to, told.refute_count) for to, told in _refutations(a)} == {(b.life, 3), (c.life, 3)}
+    _send_suspicion(a, c, count=2)
+    assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 3), (c.incarnation, 3)}
 
 
 def test_suspicion_from_unknown_node_triggers_introduction() -> None:
@@ -491,48 +501,53 @@ def test_suspicion_from_unknown_node_triggers_introduction() -> None:
     alone = cluster.start("x")
     cluster.cut("a", "x")
     for known in (a, b, c):
-        alone.do(lambda now_ms, known=known: alone.engine.receive(_frame_of_join(known), now_ms))  # type: ignore[misc]
-    assert sorted(alone.view) == ["a", "b", "c", "x"]
+        alone.do(lambda now_ms, known=known: alone.engine.receive(_join_frame(known), now_ms))  # type: ignore[misc]
+    assert sorted(alone.member_names) == ["a", "b", "c", "x"]
     cluster.heal()
     cluster.frames.clear()
     suspicion = MemberUpdate(a.engine.me, MemberState.SUSPECT, 1, 1)
-    frame = Frame(alone.life, a.life, [MemberUpdates([_rumour_of(alone), suspicion])])
+    frame = Frame(alone.incarnation, a.incarnation, [MemberUpdates([_update_of(alone), suspicion])])
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    (answer,) = [it for frame in cluster.frames for it in frame.messages if isinstance(it, SyncMembers)]
+    (answer,) = [
+        sent_message
+        for frame in cluster.frames
+        for sent_message in frame.messages
+        if isinstance(sent_message, SyncMembers)
+    ]
     assert (answer.updates[0].member, answer.updates[0].refute_count) == (a.engine.me, 2)
     cluster.run(100)
-    assert "x" in a.view
+    assert "x" in a.member_names
 
 
 def test_suspicion_sent_to_suspect_identifies_the_sender() -> None:
     cluster, a, _, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
-    said = [
-        [(told.member.name, told.state) for told in message.updates]
+    sent = [
+        [(update.member.name, update.state) for update in message.updates]
         for frame in cluster.frames
-        if frame.to == c.life and frame.sender == a.life
+        if frame.to == c.incarnation and frame.sender == a.incarnation
         for message in frame.messages
         if isinstance(message, MemberUpdates)
     ]
-    assert [("a", MemberState.ALIVE), ("c", MemberState.SUSPECT)] in said
+    assert [("a", MemberState.ALIVE), ("c", MemberState.SUSPECT)] in sent
 
 
-def _accuse(accused: Peer, by: Peer, *, count: int) -> None:
-    told = MemberUpdate(accused.engine.me, MemberState.SUSPECT, count, 0)
-    frame = Frame(by.life, accused.life, [MemberUpdates([told])])
+def _send_suspicion(accused: Peer, by: Peer, *, count: int) -> None:
+    update = MemberUpdate(accused.engine.me, MemberState.SUSPECT, count, 0)
+    frame = Frame(by.incarnation, accused.incarnation, [MemberUpdates([update])])
     accused.do(lambda now_ms: accused.engine.receive(frame, now_ms))
 
 
-def _refutations(of: Peer) -> list[tuple[Incarnation | None, MemberUpdate]]:
+def _refutations(peer: Peer) -> list[tuple[Incarnation | None, MemberUpdate]]:
     return [
-        (frame.to, told)
-        for frame in of.cluster.frames
-        if frame.sender == of.life
+        (frame.to, update)
+        for frame in peer.cluster.frames
+        if frame.sender == peer.incarnation
         for message in frame.messages
         if isinstance(message, MemberUpdates)
-        for told in message.updates
-        if told.member.incarnation == of.life
+        for update in message.updates
+        if update.member.incarnation == peer.incarnation
     ]
 
 
@@ -543,8 +558,8 @@ def test_node_reachable_through_another_member_stays_alive() -> None:
     cluster, a, b, c = three()
     cluster.cut("a", "c")
     cluster.run(60_000)
-    assert a.told(PeerDied) == c.told(PeerDied) == b.told(PeerDied) == []
-    assert a.view == b.view == c.view == ["a", "b", "c"]
+    assert a.events_of(PeerDied) == c.events_of(PeerDied) == b.events_of(PeerDied) == []
+    assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
 
 
 def test_two_nodes_recover_from_one_way_partition() -> None:
@@ -555,7 +570,7 @@ def test_two_nodes_recover_from_one_way_partition() -> None:
     cluster.run(30_000)
     cluster.heal()
     cluster.run(60_000)
-    assert a.view == b.view == ["a", "b"]
+    assert a.member_names == b.member_names == ["a", "b"]
 
 
 def test_member_lists_converge_after_partition_heals() -> None:
@@ -567,11 +582,11 @@ def test_member_lists_converge_after_partition_heals() -> None:
         for other in ("c", "d", "e"):
             cluster.cut(one, other)
     cluster.run(60_000)
-    assert sorted(peers[0].view) == ["a", "b"]
-    assert sorted(peers[4].view) == ["c", "d", "e"]
+    assert sorted(peers[0].member_names) == ["a", "b"]
+    assert sorted(peers[4].member_names) == ["c", "d", "e"]
     cluster.heal()
     cluster.run(LAN.retry_ms * 3 // 2 + 5_000)
-    assert {tuple(sorted(peer.view)) for peer in peers} == {tuple(names)}
+    assert {tuple(sorted(peer.member_names)) for peer in peers} == {tuple(names)}
 
 
 # --- leaving, identity --------------------------------------------------------------------------------------------
@@ -582,65 +597,69 @@ def test_node_that_left_is_not_contacted_again() -> None:
     ref = c.ask(Leave(0))
     cluster.run(10)
     assert isinstance(c.replies[ref], LeaveResult)
-    assert a.view == b.view == ["a", "b"]
-    assert [fact.member.name for fact in a.told(PeerLeft)] == ["c"]
+    assert a.member_names == b.member_names == ["a", "b"]
+    assert [event.member.name for event in a.events_of(PeerLeft)] == ["c"]
     cluster.kill("c")
     cluster.run(1_000)
-    said = len(cluster.frames)
+    sent = len(cluster.frames)
     cluster.run(100_000)
-    assert len(cluster.frames) == said
+    assert len(cluster.frames) == sent
 
 
 def test_duplicate_of_live_node_is_rejected() -> None:
     cluster, a, b, c = three()
-    copy = _copy(cluster, c)
+    copy = _start_duplicate(cluster, c)
     cluster.run(2_000)
-    assert [fact.other for fact in copy.told(IdentityTaken)][:1] == [c.engine.me]
-    assert a.view == b.view == c.view == ["a", "b", "c"]
-    assert a.told(PeerDied) == []
-    assert c.told(IdentityTaken) == []
+    assert [event.other for event in copy.events_of(IdentityTaken)][:1] == [c.engine.me]
+    assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
+    assert a.events_of(PeerDied) == []
+    assert c.events_of(IdentityTaken) == []
 
 
 def test_duplicate_that_started_alone_loses_despite_earlier_boot_time() -> None:
     cluster, a, b, c = three()
-    copy = Peer(cluster, "again", [], c.life.boot - 1, node=c.life.node)
+    copy = Peer(cluster, "again", [], c.incarnation.boot - 1, node=c.incarnation.node)
     cluster.peers["again"] = copy
     cluster.run(100)
-    assert copy.view == ["again"]
+    assert copy.member_names == ["again"]
     copy.do(partial(copy.engine.set_seeds, [c.engine.me.endpoint]))
-    cluster.until(lambda: bool(copy.told(IdentityTaken)))
+    cluster.until(lambda: bool(copy.events_of(IdentityTaken)))
     cluster.run(1_000)
-    assert a.view == b.view == c.view == ["a", "b", "c"]
-    assert c.told(IdentityTaken) == []
+    assert a.member_names == b.member_names == c.member_names == ["a", "b", "c"]
+    assert c.events_of(IdentityTaken) == []
 
 
 def test_restart_with_same_id_replaces_undetected_dead_node() -> None:
     cluster, a, b, c = three()
     c.running = False  # the others have not noticed yet
-    again = _copy(cluster, c)
+    again = _start_duplicate(cluster, c)
     cluster.run(3_000)
-    assert again.told(IdentityTaken) == []
-    assert a.view == b.view == again.view == ["a", "b", "again"] or a.view == ["a", "b", "c"]
-    assert again.life in a.links
-    assert c.life not in a.links
+    assert again.events_of(IdentityTaken) == []
+    assert a.member_names == b.member_names == again.member_names == ["a", "b", "again"] or a.member_names == [
+        "a",
+        "b",
+        "c",
+    ]
+    assert again.incarnation in a.links
+    assert c.incarnation not in a.links
 
 
 def test_late_frames_of_dead_node_do_not_block_its_restart() -> None:
     cluster, a, b, c = three()
     c.running = False
-    again = _copy(cluster, c)
+    again = _start_duplicate(cluster, c)
     cluster.run(100)
-    late = Frame(c.life, a.life, [])
+    late = Frame(c.incarnation, a.incarnation, [])
     for peer in (a, b):
-        peer.do(partial(peer.engine.receive, replace(late, to=peer.life)))
+        peer.do(partial(peer.engine.receive, replace(late, to=peer.incarnation)))
     cluster.run(3_000)
-    assert again.told(IdentityTaken) == []
-    assert a.view == b.view == again.view == ["a", "b", "again"]
+    assert again.events_of(IdentityTaken) == []
+    assert a.member_names == b.member_names == again.member_names == ["a", "b", "again"]
 
 
-def _copy(cluster: Cluster, of: Peer) -> Peer:
+def _start_duplicate(cluster: Cluster, original: Peer) -> Peer:
     """Start a second process with the node id of another, on its own ports."""
-    copy = Peer(cluster, "again", ["tcp://a:1"], cluster.now_ms, node=of.life.node)
+    copy = Peer(cluster, "again", ["tcp://a:1"], cluster.now_ms, node=original.incarnation.node)
     cluster.peers["again"] = copy
     return copy
 
@@ -662,7 +681,7 @@ def test_queries_cover_all_members() -> None:
     assert isinstance(listed, JobList)
     assert (len(listed.jobs), listed.total, listed.unreachable) == (2, 3, [])
     assert isinstance(found, JobList)
-    assert [info.primary for info in found.jobs] == [c.life]
+    assert [info.primary for info in found.jobs] == [c.incarnation]
     assert isinstance(status, ClusterStatus)
     assert sum(member.busy for member in status.members) == 3
 
@@ -692,17 +711,17 @@ def test_query_finishes_early_when_awaited_member_dies() -> None:
 
 def test_idle_cluster_sends_only_heartbeats() -> None:
     cluster, _, _, _ = three()
-    said = len(cluster.frames)
+    sent = len(cluster.frames)
     cluster.run(60_000)
-    assert len(cluster.frames) == said
+    assert len(cluster.frames) == sent
 
 
 def test_ping_from_non_member_is_ignored() -> None:
     cluster, a, _, _ = three()
-    stranger = Incarnation(NodeId(b"s" * 16), 1, 0)
-    said = len(cluster.frames)
-    a.do(lambda now_ms: a.engine.receive(Frame(stranger, None, [Ping(1)]), now_ms))
-    assert len(cluster.frames) == said
+    non_member = Incarnation(NodeId(b"s" * 16), 1, 0)
+    sent = len(cluster.frames)
+    a.do(lambda now_ms: a.engine.receive(Frame(non_member, None, [Ping(1)]), now_ms))
+    assert len(cluster.frames) == sent
 
 
 def test_delay_before_starting_alone_is_configurable() -> None:
@@ -720,27 +739,27 @@ def test_blocked_node_reads_replies_before_starting_alone() -> None:
     cluster.run(1_500)
     late = cluster.start("b", "a")
     cluster.run(1)
-    late.age_from_ms = cluster.now_ms  # the reply from a arrives but is not read
+    late.blocked_since_ms = cluster.now_ms  # the reply from a arrives but is not read
     cluster.run(3_000)
-    late.age_from_ms = None
+    late.blocked_since_ms = None
     late.do(late.engine.tick)  # before it reads the reply
     assert not late.engine.has_joined
     cluster.run(500)
-    assert late.view == ["a", "b"]
+    assert late.member_names == ["a", "b"]
 
 
 def test_suspicion_of_recently_seen_member_is_not_adopted() -> None:
     """Otherwise each member list exchange would spread it again, and a large cluster would never converge."""
     cluster, a, b, c = three()
-    told = MemberUpdate(b.engine.me, MemberState.SUSPECT, 1, 0)
-    frame = Frame(a.life, c.life, [MemberUpdates([told])])
+    update = MemberUpdate(b.engine.me, MemberState.SUSPECT, 1, 0)
+    frame = Frame(a.incarnation, c.incarnation, [MemberUpdates([update])])
     c.do(lambda now_ms: c.engine.receive(frame, now_ms))
-    assert not c.told(PeerSuspected)
+    assert not c.events_of(PeerSuspected)
     cluster.run(10)
     assert c.engine.members(c.clock_ms)[1].state is MemberState.ALIVE
-    assert {to for to, it in _refutations(b) if it.refute_count == 2} >= {
-        a.life,
-        c.life,
+    assert {to for to, refutation in _refutations(b) if refutation.refute_count == 2} >= {
+        a.incarnation,
+        c.incarnation,
     }  # b was notified, and refuted it
 
 
@@ -749,5 +768,5 @@ def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> 
     brief = cluster.start("brief", "a")
     brief.ask(Leave(0))
     cluster.run(40_000)
-    assert [peer.told(PeerDied) for peer in peers] == [[], [], []]
-    assert [it.member.name for it in peers[0].told(PeerLeft)] == ["brief"]
+    assert [peer.events_of(PeerDied) for peer in peers] == [[], [], []]
+    assert [candidate.member.name for candidate in peers[0].events_of(PeerLeft)] == ["brief"]

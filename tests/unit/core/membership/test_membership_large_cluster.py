@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer, formed
+from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, SOLO_AFTER_MS
 from zhero.core.membership.joining import BOOTSTRAP_DELAY_MS
 from zhero.core.membership.roster import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
@@ -15,12 +15,14 @@ from zhero.core.schema.values import TaskSpec
 LAN = PROFILES["lan"]
 
 
-def crowd(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
+def large_cluster(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
     """Start `count` nodes one after another, with the same tasks and with the first two as seeds."""
     cluster = Cluster()
     peers: list[Peer] = []
     for number in range(count):
-        peer = cluster.start(f"n{number}", *(it.name for it in peers[:2]), has_elder=number > 0)
+        peer = cluster.start(
+            f"n{number}", *(candidate.name for candidate in peers[:2]), has_older_local_node=number > 0
+        )
         if specs:
             peer.define(*specs)
         peers.append(peer)
@@ -36,44 +38,44 @@ def test_heartbeats_received_per_interval_are_bounded(members: int, times: int) 
 
 
 def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
-    cluster, peers = crowd(30)
-    assert {len(peer.view) for peer in peers} == {30}
+    cluster, peers = large_cluster(30)
+    assert {len(peer.member_names) for peer in peers} == {30}
     assert {peer.engine.heartbeat_ms for peer in peers} == {2 * LAN.heartbeat_ms}
     for peer in peers:
-        peer.facts.clear()
+        peer.events.clear()
     cluster.run(20_000)
-    assert not any(peer.facts for peer in peers), "no member may be suspected between heartbeats"
+    assert not any(peer.events for peer in peers), "no member may be suspected between heartbeats"
     cluster.kill("n7")
     cluster.run(500)
-    assert {len(peer.view) for peer in peers if peer.running} == {29}
-    assert {len(peer.told(PeerDied)) for peer in peers if peer.running} == {1}
+    assert {len(peer.member_names) for peer in peers if peer.running} == {29}
+    assert {len(peer.events_of(PeerDied)) for peer in peers if peer.running} == {1}
 
 
 def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
-    cluster, peers = crowd(40, TaskSpec("hello"))
+    cluster, peers = large_cluster(40, TaskSpec("hello"))
     for peer in peers:
-        assert {tuple(it.tasks) for it in peer.engine.members(peer.clock_ms)} == {("hello",)}
-    assert len(cluster.said(GetTaskTable)) < 5 * len(peers)
-    assert len(cluster.said(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
+        assert {tuple(status.tasks) for status in peer.engine.members(peer.clock_ms)} == {("hello",)}
+    assert len(cluster.sent(GetTaskTable)) < 5 * len(peers)
+    assert len(cluster.sent(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
 
 
 def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
-    cluster, peers = crowd(40, TaskSpec("hello"))
-    odd = cluster.start("odd", "n0", has_elder=True)
+    cluster, peers = large_cluster(40, TaskSpec("hello"))
+    odd = cluster.start("odd", "n0", has_older_local_node=True)
     odd.define(TaskSpec("only-here"))
     cluster.run(2_000)
     for peer in peers:
-        assert ["only-here"] in [it.tasks for it in peer.engine.members(peer.clock_ms)]
+        assert ["only-here"] in [status.tasks for status in peer.engine.members(peer.clock_ms)]
 
 
 def test_join_attempts_double_the_number_of_seeds() -> None:
     cluster = Cluster()
     newcomer = cluster.start("late", *(f"n{number}" for number in range(20)))
-    counts = [len(cluster.said(SyncMembers))]
+    counts = [len(cluster.sent(SyncMembers))]
     for _ in range(4):
-        said = sum(counts)
-        cluster.until(lambda said=said: len(cluster.said(SyncMembers)) > said)
-        counts.append(len(cluster.said(SyncMembers)) - said)
+        sent_count = sum(counts)
+        cluster.until(lambda sent_count=sent_count: len(cluster.sent(SyncMembers)) > sent_count)
+        counts.append(len(cluster.sent(SyncMembers)) - sent_count)
     assert counts == [2, 4, 8, 16, 20]
     assert not newcomer.engine.has_joined
 
@@ -82,34 +84,34 @@ def test_node_with_older_local_node_delays_bootstrapping() -> None:
     """Otherwise slow replies would make many nodes that start together form separate clusters."""
     cluster = Cluster()
     cluster.start("eldest")
-    busy = cluster.start("busy", "eldest", has_elder=True)
+    busy = cluster.start("busy", "eldest", has_older_local_node=True)
     cluster.cut("eldest", "busy")
-    younger = cluster.start("younger", "busy", has_elder=True)
+    younger = cluster.start("younger", "busy", has_older_local_node=True)
     cluster.run(3 * BOOTSTRAP_DELAY_MS)
     assert not busy.engine.has_joined
     assert not younger.engine.has_joined
     cluster.heal()
     cluster.run(4_000)
-    assert busy.told(Joined)[0].join_number > 1
-    assert busy.view == ["eldest", "busy", "younger"]
+    assert busy.events_of(Joined)[0].join_number > 1
+    assert busy.member_names == ["eldest", "busy", "younger"]
 
 
 def test_nodes_with_silent_older_node_form_one_cluster() -> None:
     cluster = Cluster()
     cluster.start("mute").stopped = True
-    one = cluster.start("one", "mute", has_elder=True)
-    two = cluster.start("two", "mute", "one", has_elder=True)
+    one = cluster.start("one", "mute", has_older_local_node=True)
+    two = cluster.start("two", "mute", "one", has_older_local_node=True)
     cluster.run(SOLO_AFTER_MS - 100)
-    assert one.view == two.view == ["one", "two"]
+    assert one.member_names == two.member_names == ["one", "two"]
 
 
 def test_new_nodes_wait_for_a_slow_seed_instead_of_founding_a_second_cluster() -> None:
-    cluster = formed("old")
+    cluster = form_cluster("old")
     for name in ("one", "two"):
         cluster.start(name, "old", "one", "two")
         cluster.cut(name, "old")
     cluster.run(1_000)
-    assert not any(cluster.peers[name].owns for name in ("one", "two"))
+    assert not any(cluster.peers[name].is_owner for name in ("one", "two"))
     cluster.heal()
     cluster.run(2_000)
-    assert all(peer.engine.owner == cluster.peers["old"].life for peer in cluster.peers.values())
+    assert all(peer.engine.owner == cluster.peers["old"].incarnation for peer in cluster.peers.values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import Cluster, T, formed
+from tests.unit.cluster import Cluster, T, form_cluster
 from zhero.codec.matching import matches
 from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS
@@ -38,8 +38,8 @@ def node_with(*specs: TaskSpec, capacity: int = 10) -> Node:
     )
 
 
-def params(**given: object) -> bytes:
-    return encode(given, "params")
+def params(**values: object) -> bytes:
+    return encode(values, "params")
 
 
 def test_paused_task_accepts_jobs_but_does_not_start_them() -> None:
@@ -71,16 +71,16 @@ def test_pause_by_arguments_holds_matching_jobs_in_order() -> None:
 def test_pause_applies_to_jobs_that_are_already_queued() -> None:
     node = node_with(MAIL, capacity=1)
     (first,) = node.enqueue("mail")
-    held = [node.enqueue("mail", params=params(customer=7))[0] for _ in range(2)]
-    (free,) = node.enqueue("mail", params=params(customer=8))
+    paused = [node.enqueue("mail", params=params(customer=7))[0] for _ in range(2)]
+    (unpaused,) = node.enqueue("mail", params=params(customer=8))
     node.ask(PauseJobs("mail", params(customer=7)))
     node.finished(first)
-    assert node.started_jobs == [free]
-    node.finished(free)
+    assert node.started_jobs == [unpaused]
+    node.finished(unpaused)
     assert node.starts == []
-    assert node.ask(CancelJob(held[0])) == ActionResult(True)
+    assert node.ask(CancelJob(paused[0])) == ActionResult(True)
     node.ask(PauseJobs("mail", params(customer=7), is_lifted=True))
-    assert node.started_jobs == held[1:]
+    assert node.started_jobs == paused[1:]
 
 
 def test_pause_applies_to_retries() -> None:
@@ -112,7 +112,7 @@ def test_scheduled_runs_are_skipped_during_a_pause(spec: TaskSpec) -> None:
     assert node.starts == []
     node.ask(PauseJobs("tick", is_lifted=True))
     assert node.starts == []
-    assert [type(fact) for fact in node.events if isinstance(fact, OccurrenceSkipped)] == [OccurrenceSkipped] * bool(
+    assert [type(event) for event in node.events if isinstance(event, OccurrenceSkipped)] == [OccurrenceSkipped] * bool(
         spec.cron
     )
     node.tick(60_001)
@@ -138,7 +138,7 @@ def test_pause_emits_an_event_and_periodic_reminders() -> None:
     assert isinstance(status, ClusterStatus)
     assert [pause.task for pause in status.pauses] == ["mail"]
     node.ask(PauseJobs("mail", is_lifted=True))
-    assert [fact.is_lifted for fact in node.events if isinstance(fact, TaskPaused)] == [True]
+    assert [event.is_lifted for event in node.events if isinstance(event, TaskPaused)] == [True]
 
 
 @pytest.mark.parametrize("where", [NO_PARAMS, params(customer=7)])
@@ -155,10 +155,10 @@ def test_pausing_an_unknown_task_is_refused() -> None:
 
 def test_newer_pause_update_wins_in_any_arrival_order() -> None:
     on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, is_lifted=True)
-    for words in ([on, off], [off, on]):
+    for updates in ([on, off], [off, on]):
         pauses = Pauses()
-        for word in words:
-            pauses.merge([word], START_MS)
+        for update in updates:
+            pauses.merge([update], START_MS)
         assert pauses.active == []
         assert pauses.known == [off]
 
@@ -167,46 +167,46 @@ def test_newer_pause_update_wins_in_any_arrival_order() -> None:
 
 
 def test_pause_applies_to_current_and_future_members() -> None:
-    cluster = formed("a", "b", "c")
-    assert cluster.peers["b"].hear(PauseJobs("t")) == ActionResult(True)
+    cluster = form_cluster("a", "b", "c")
+    assert cluster.peers["b"].ask_and_wait(PauseJobs("t")) == ActionResult(True)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t")]
     later = cluster.start("d", "a")
-    later.works_ms = 5
+    later.run_duration_ms = 5
     later.define(T)
-    cluster.until(lambda: len(later.view) == 4)
+    cluster.until(lambda: len(later.member_names) == 4)
     jobs += later.put("t")
     cluster.run(2_000)
     assert cluster.runs_of(jobs) == []
-    assert later.hear(PauseJobs("t", is_lifted=True)) == ActionResult(True)
+    assert later.ask_and_wait(PauseJobs("t", is_lifted=True)) == ActionResult(True)
     assert later.outcomes(jobs) == {"succeeded": 4}
 
 
 def test_pause_reply_lists_unreachable_members() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     cluster.peers["c"].stopped = True
-    assert cluster.peers["a"].hear(PauseJobs("t")) == ActionResult(True, ["c"])
+    assert cluster.peers["a"].ask_and_wait(PauseJobs("t")) == ActionResult(True, ["c"])
 
 
 def test_pause_survives_member_deaths() -> None:
-    cluster = formed("a", "b", "c")
-    cluster.peers["a"].hear(PauseJobs("t"))
+    cluster = form_cluster("a", "b", "c")
+    cluster.peers["a"].ask_and_wait(PauseJobs("t"))
     jobs = cluster.peers["b"].put("t", 3)
     cluster.run(100)
     for name in ("a", "b"):
         cluster.kill(name)
         cluster.run(10_000)
     assert cluster.runs_of(jobs) == []
-    cluster.peers["c"].hear(PauseJobs("t", is_lifted=True))
+    cluster.peers["c"].ask_and_wait(PauseJobs("t", is_lifted=True))
     assert cluster.peers["c"].outcomes(jobs) == {"succeeded": 3}
 
 
 def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
-    cluster = formed("a", "b", "c")
-    cluster.peers["a"].hear(PauseJobs("t"))
+    cluster = form_cluster("a", "b", "c")
+    cluster.peers["a"].ask_and_wait(PauseJobs("t"))
     for other in "ab":
         cluster.cut("c", other)
     cluster.run(20_000)
-    cluster.peers["a"].hear(PauseJobs("t", is_lifted=True))
+    cluster.peers["a"].ask_and_wait(PauseJobs("t", is_lifted=True))
     cluster.run(1_000)
     cluster.heal()
     cluster.run(60_000)
@@ -217,16 +217,16 @@ def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
 def test_pause_survives_restart_from_journal() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
-    node.works_ms = 5
+    node.run_duration_ms = 5
     node.define(T)
-    node.hear(PauseJobs("t"))
+    node.ask_and_wait(PauseJobs("t"))
     (job,) = node.put("t")
     cluster.run(1_000)
     cluster.kill("a")
-    again = cluster.restart("a")
-    again.works_ms = 5
-    again.define(T)
+    restarted = cluster.restart("a")
+    restarted.run_duration_ms = 5
+    restarted.define(T)
     cluster.run(10_000)
     assert cluster.runs_of([job]) == []
-    assert again.hear(PauseJobs("t", is_lifted=True)) == ActionResult(True)
-    assert again.outcomes([job]) == {"succeeded": 1}
+    assert restarted.ask_and_wait(PauseJobs("t", is_lifted=True)) == ActionResult(True)
+    assert restarted.outcomes([job]) == {"succeeded": 1}

@@ -14,12 +14,12 @@ def pair():
 
 
 def reports(peer):
-    return [(it.member.name, it.is_over) for it in peer.told(PeerUnresponsive)]
+    return [(event.member.name, event.is_over) for event in peer.events_of(PeerUnresponsive)]
 
 
 def drop_requests(cluster, monkeypatch):
     """Heartbeats do not pass through `carry`, so they still arrive."""
-    monkeypatch.setattr(cluster, "carry", lambda *_: None)
+    monkeypatch.setattr(cluster, "deliver", lambda *_: None)
 
 
 def test_unresponsive_member_is_reported_once_and_again_when_it_recovers(monkeypatch):
@@ -35,9 +35,9 @@ def test_unresponsive_member_is_reported_once_and_again_when_it_recovers(monkeyp
 
 def test_member_with_a_blocked_loop_is_not_reported(monkeypatch):
     cluster, a, b = pair()
-    b.age_from_ms = cluster.now_ms
+    b.blocked_since_ms = cluster.now_ms
     drop_requests(cluster, monkeypatch)
     a.put("hello")
     cluster.run(30_000)
-    assert a.view == ["a", "b"]
+    assert a.member_names == ["a", "b"]
     assert reports(a) == []

@@ -16,12 +16,12 @@ HEADER = Header("t")
 IDS: Iterator[JobId] = map(JobId, count(1))
 
 
-def stream_of(*, followed: bool = True, journaled: bool = False) -> ShardLog:
-    made = ShardLog(Shard("own", ME, 1, Limits()))
-    made.peer_count = int(followed)
+def new_log(*, replicated: bool = True, journaled: bool = False) -> ShardLog:
+    log = ShardLog(Shard("own", ME, 1, Limits()))
+    log.peer_count = int(replicated)
     if journaled:
-        made.enable_journal()
-    return made
+        log.enable_journal()
+    return log
 
 
 def put(log: ShardLog, size: int = 1, *, count: int = 1, header: Header = HEADER, at_ms: int = 5) -> list[JobId]:
@@ -36,20 +36,20 @@ def sizes(entries: list[Entry]) -> list[int]:
 
 
 def test_puts_in_one_loop_iteration_are_merged() -> None:
-    log = stream_of()
+    log = new_log()
     jobs = [job for _ in range(3) for job in put(log)]
     assert sizes(log.unsent_entries) == [3]
     assert log.last_index == 1
     assert list(log.shard.ready) == jobs
-    copy = Shard("own", ME, 1, Limits())
+    replica = Shard("own", ME, 1, Limits())
     for entry in log.unsent_entries:
-        copy.apply(entry)
-    assert (copy.ready, copy.bytes, copy.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
+        replica.apply(entry)
+    assert (replica.ready, replica.bytes, replica.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
 
 
 def test_sealed_entry_is_not_extended() -> None:
     for journaled in (False, True):
-        log = stream_of(journaled=journaled)
+        log = new_log(journaled=journaled)
         put(log)
         log.seal()
         put(log)
@@ -58,7 +58,7 @@ def test_sealed_entry_is_not_extended() -> None:
 
 
 def test_puts_with_different_metadata_are_not_merged() -> None:
-    log = stream_of()
+    log = new_log()
     put(log)
     put(log, header=Header("other"))
     put(log)
@@ -73,7 +73,7 @@ def test_puts_with_different_metadata_are_not_merged() -> None:
 
 
 def test_entries_of_a_batch_are_not_merged() -> None:
-    log = stream_of()
+    log = new_log()
     put(log)
     log.append(Put(HEADER, [(next(IDS), b"")], 5, more=True))
     assert len(log.shard) == 1
@@ -83,7 +83,7 @@ def test_entries_of_a_batch_are_not_merged() -> None:
 
 
 def test_merging_stops_at_count_and_size_limits() -> None:
-    log = stream_of()
+    log = new_log()
     put(log, count=MERGED_MAX_COUNT)
     put(log)
     put(log, MERGED_MAX_BYTES)
@@ -92,7 +92,7 @@ def test_merging_stops_at_count_and_size_limits() -> None:
 
 
 def test_entries_are_not_buffered_without_backups() -> None:
-    log = stream_of(followed=False)
+    log = new_log(replicated=False)
     put(log)
     put(log)
     assert not log.unsent_entries
@@ -100,7 +100,7 @@ def test_entries_are_not_buffered_without_backups() -> None:
 
 
 def test_puts_are_merged_for_the_journal_without_backups() -> None:
-    log = stream_of(followed=False, journaled=True)
+    log = new_log(replicated=False, journaled=True)
     put(log)
     put(log)
     assert sizes(log.unjournaled_entries) == [2]

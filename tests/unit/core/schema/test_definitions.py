@@ -7,7 +7,7 @@ import runpy
 import pytest
 
 import zhero
-from tests.unit.cluster import formed
+from tests.unit.cluster import form_cluster
 from zhero.codec.values import encode
 from zhero.core.schema.definitions import Definition, parse_definition
 from zhero.core.schema.facts import TaskMixed
@@ -20,10 +20,12 @@ NEW = OLD._replace(digest="2", optional=("colour",))
 
 
 def cluster_of(scope="any", **members):
-    cluster = formed(*members)
-    for name, it in members.items():
+    cluster = form_cluster(*members)
+    for name, definition in members.items():
         cluster.peers[name].define(
-            TaskSpec("send", scope, version=it.version, function=it.function, definition=it.text)
+            TaskSpec(
+                "send", scope, version=definition.version, function=definition.function, definition=definition.text
+            )
         )
     cluster.run(3_000)
     return cluster
@@ -35,7 +37,7 @@ def runners(cluster, definition, **params):
     text = "" if definition is None else definition.text
     cluster.peers["a"].ask(Enqueue("send", [(job, encode(params, "params")) for job in jobs], definition=text))
     cluster.run(5_000)
-    return set(cluster.shares(jobs))
+    return set(cluster.runs_by_peer(jobs))
 
 
 @pytest.mark.parametrize("caller", [NEW, None], ids=["by task", "by name"])
@@ -43,7 +45,7 @@ def test_only_jobs_with_the_new_argument_avoid_old_code(caller):
     cluster = cluster_of(a=OLD, b=NEW)
     assert runners(cluster, caller, to="ann", colour="red") == {"b"}
     assert runners(cluster, caller, to="ann") == {"a", "b"}
-    assert not cluster.peers["a"].told(TaskMixed)
+    assert not cluster.peers["a"].events_of(TaskMixed)
 
 
 def test_old_jobs_avoid_code_with_a_new_required_argument():

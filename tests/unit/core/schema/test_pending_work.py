@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.cluster import formed
+from tests.unit.cluster import form_cluster
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
 from zhero.core.schema.agenda import PendingWork
@@ -15,9 +15,9 @@ from zhero.core.schema.requests import AwaitResult, CountJobs, JobResult
 from zhero.errors import Bug
 
 
-def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str]]:
+def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str]]:
     """Run a fixed workload. Return which peer ran each job, and the number of messages of each type."""
-    cluster = formed(*names, disks=disks)
+    cluster = form_cluster(*names, disks=disks)
     cluster.frames.clear()
     jobs = []
     for name in names:
@@ -28,41 +28,43 @@ def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str
         cluster.run(50)
         jobs += cluster.peers[name].put("t", 2, delay_ms=20)
         cluster.run(100)
-    assert not cluster.repeats(jobs)
-    runs = [(it.peer, it.run.job) for it in cluster.runs_of(jobs)]
+    assert not cluster.repeated_jobs(jobs)
+    runs = [(started.peer, started.run.job) for started in cluster.runs_of(jobs)]
     assert len(runs) == len(jobs)
-    said = {kind.__name__: len(cluster.said(kind)) for kind in (AppendEntries, AssignJobs, ReplicaAck, RunsFinished)}
-    return runs, Counter(said)
+    message_counts = {
+        kind.__name__: len(cluster.sent(kind)) for kind in (AppendEntries, AssignJobs, ReplicaAck, RunsFinished)
+    }
+    return runs, Counter(message_counts)
 
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_fast_path_behaves_like_the_full_path(names, disks, monkeypatch):
-    quick = played(*names, disks=disks)
+    fast_path_result = run_workload(*names, disks=disks)
     monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
-    assert played(*names, disks=disks) == quick
+    assert run_workload(*names, disks=disks) == fast_path_result
 
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
-    cluster = formed(*names, disks=disks)
+    cluster = form_cluster(*names, disks=disks)
     first, last = cluster.peers["a"], cluster.peers[names[-1]]
     first.put("t")  # The first job sets the requested number of backups.
     cluster.run(50)
-    asked = []
-    monkeypatch.setattr(Placement, "process_pending", lambda self, now_ms: asked.append(now_ms))
+    failover_calls = []
+    monkeypatch.setattr(Placement, "process_pending", lambda self, now_ms: failover_calls.append(now_ms))
     (job,) = first.put("t")
-    assert isinstance(last.hear(AwaitResult(job)), JobResult)
+    assert isinstance(last.ask_and_wait(AwaitResult(job)), JobResult)
     cluster.run(2_000)
-    assert not asked
-    first.hear(CountJobs())
-    assert asked
+    assert not failover_calls
+    first.ask_and_wait(CountJobs())
+    assert failover_calls
 
 
 @pytest.mark.parametrize("item", ["acks", "assignments", "journal"])
 def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
-    cluster = formed("a", "b", disks=True)
+    cluster = form_cluster("a", "b", disks=True)
     monkeypatch.setattr(PendingWork, item, property(lambda self: False, lambda self, value: None))
 
     def work():

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, TICK, T, formed
+from tests.unit.cluster import ALL, ONCE, TICK, T, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.failover.reconcile import adopt_reported
 from zhero.core.jobs.shard import Shard
@@ -28,7 +28,7 @@ from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, Node
 
 SPEC = TaskSpec("new")
 HEADER = Header("t", "any", 0)
-UNSOUND = [
+INVALID_SPECS = [
     replace(SPEC, backups=-7),
     replace(SPEC, backups=BACKUPS_MAX + 1),
     replace(SPEC, name=""),
@@ -54,20 +54,20 @@ def test_valid_task_spec_is_accepted(spec: TaskSpec) -> None:
     assert is_valid_spec(spec)
 
 
-@pytest.mark.parametrize("spec", UNSOUND)
+@pytest.mark.parametrize("spec", INVALID_SPECS)
 def test_invalid_task_spec_is_rejected(spec: TaskSpec) -> None:
     assert not is_valid_spec(spec)
 
 
 def test_invalid_tasks_of_a_peer_are_dropped_and_reported_once() -> None:
-    cluster = formed("a", "b", "c")
+    cluster = form_cluster("a", "b", "c")
     a, b, c = cluster.peers.values()
-    cluster.mad.add("b")
+    cluster.faulty.add("b")
     newer = replace(T, version=9, backups=-7)
-    b.define(newer, ONCE, ALL, *UNSOUND, replace(TICK, name="tock", backups=-7))
+    b.define(newer, ONCE, ALL, *INVALID_SPECS, replace(TICK, name="tock", backups=-7))
     cluster.run(20_000)
     for peer in (a, c):
-        assert len(peer.told(PeerMisbehaved)) == 1
+        assert len(peer.events_of(PeerMisbehaved)) == 1
         jobs = peer.put("t", 3)
         cluster.run(1_000)
         assert isinstance(peer.answer, Accepted)
@@ -75,20 +75,20 @@ def test_invalid_tasks_of_a_peer_are_dropped_and_reported_once() -> None:
 
 
 def test_oversized_task_table_is_reported() -> None:
-    cluster = formed("a", "b")
+    cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
-    cluster.mad.add("b")
+    cluster.faulty.add("b")
     b.define(T, *(TaskSpec(f"task-{number}") for number in range(TASKS_MAX_COUNT)))
     cluster.run(1_000)
-    assert len(a.told(PeerMisbehaved)) == 1
+    assert len(a.events_of(PeerMisbehaved)) == 1
 
 
 def test_unknown_shard_name_is_rejected() -> None:
-    life, tag = Incarnation(NodeId(bytes(16)), 1, 0), wire.cluster_tag("garden")
+    incarnation, tag = Incarnation(NodeId(bytes(16)), 1, 0), wire.cluster_tag("garden")
     for name in ("own", "delayed"):
-        frame = Frame(life, life, [OwnerAnnouncement(ShardId(name, life, 1))])
+        frame = Frame(incarnation, incarnation, [OwnerAnnouncement(ShardId(name, incarnation, 1))])
         assert wire.decode(wire.encode(frame, tag), tag) == frame
-    other = Frame(life, life, [OwnerAnnouncement(ShardId("x" * 300_000, life, 1))])  # type: ignore[arg-type]
+    other = Frame(incarnation, incarnation, [OwnerAnnouncement(ShardId("x" * 300_000, incarnation, 1))])  # type: ignore[arg-type]
     with pytest.raises(wire.WireInvalid):
         wire.decode(wire.encode(other, tag), tag)
 
@@ -96,8 +96,8 @@ def test_unknown_shard_name_is_rejected() -> None:
 @pytest.mark.parametrize(("priority", "count"), [(0, 1), (-(2**63), 0)])
 def test_job_known_only_to_its_worker_is_adopted_if_valid(priority: int, count: int) -> None:
     """Otherwise the primary would replicate the invalid job, and its backups would report it as misbehaving."""
-    home, executor = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
-    log = ShardLog(Shard("own", home, 1, Limits()))
+    primary, worker = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
+    log = ShardLog(Shard("own", primary, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)
-    adopt_reported(log, executor, [ActiveAssignment(run, started=True)], [], ShardId("own", executor, 1), 0)
+    adopt_reported(log, worker, [ActiveAssignment(run, started=True)], [], ShardId("own", worker, 1), 0)
     assert len(log.shard) == count

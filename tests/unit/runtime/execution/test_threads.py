@@ -22,7 +22,7 @@ from zhero.runtime.execution.executor import Executor
 from zhero.runtime.execution.handlers import Backoff, CallResult, Handler, current
 from zhero.runtime.execution.threads import JobThreadPool
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 Function = Callable[[dict[str, Any]], Any]
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
@@ -31,13 +31,13 @@ def task(call: Function, *, timeout_ms: int | None = None, retries: int = 0) -> 
     return Handler(call.__name__, "thread", call, timeout_ms, retries, Backoff(), None)
 
 
-class Stage:
+class Harness:
     """An executor that is open inside `async with`, and a record of its reports."""
 
     def __init__(self, *handlers: Handler, workers: int = 2) -> None:
         self.started: list[int] = []
-        self.ended: dict[int, RunReport] = {}
-        self._made = 0
+        self.finished_jobs: dict[int, RunReport] = {}
+        self._run_count = 0
         self.executor = Executor(
             workers,
             {handler.name: handler for handler in handlers},
@@ -50,21 +50,21 @@ class Stage:
     def _take(self) -> None:
         self.started += self.executor.take_started()
         for finished in self.executor.take_finished():
-            assert finished.job not in self.ended, "reported twice"
-            self.ended[finished.job] = finished
+            assert finished.job not in self.finished_jobs, "reported twice"
+            self.finished_jobs[finished.job] = finished
 
     def submit(self, call: Function, **params: Any) -> JobId:
-        self._made += 1
-        run = Run(JobId(self._made), Header(call.__name__), encode(params, "params"), 1, 1, 0, 0)
+        self._run_count += 1
+        run = Run(JobId(self._run_count), Header(call.__name__), encode(params, "params"), 1, 1, 0, 0)
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: JobId) -> RunReport:
-        await until(lambda: job in self.ended)
-        return self.ended[job]
+    async def wait_finished(self, job: JobId) -> RunReport:
+        await until(lambda: job in self.finished_jobs)
+        return self.finished_jobs[job]
 
     async def run(self, call: Function, **params: Any) -> RunReport:
-        return await self.end_of(self.submit(call, **params))
+        return await self.wait_finished(self.submit(call, **params))
 
     async def __aenter__(self) -> Self:
         self.executor.open()
@@ -75,28 +75,35 @@ class Stage:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.001)
 
 
-def our_threads() -> set[str]:
-    return {it.name for it in threading.enumerate() if it.name.startswith("zhero-")}
+def zhero_threads() -> set[str]:
+    return {item.name for item in threading.enumerate() if item.name.startswith("zhero-")}
 
 
 def test_function_runs_in_pool_thread_with_job_context() -> None:
     def where(params: dict[str, Any]) -> list[Any]:
-        here = current()
-        seen = [threading.current_thread().name, here.job_id, here.node, here.cancelled, params["x"], COLOUR.get()]
+        context = current()
+        seen = [
+            threading.current_thread().name,
+            context.job_id,
+            context.node,
+            context.cancelled,
+            params["x"],
+            COLOUR.get(),
+        ]
         COLOUR.set("the job's")
         return seen
 
     async def scenario() -> None:
         COLOUR.set("the opener's")
-        async with Stage(task(where)) as stage:
+        async with Harness(task(where)) as harness:
             for _ in range(2):
-                job = stage.submit(where, x=(1, 2))
-                name, *seen = decode((await stage.end_of(job)).outcome.result)
+                job = harness.submit(where, x=(1, 2))
+                name, *seen = decode((await harness.wait_finished(job)).outcome.result)
                 assert name.startswith("zhero-thread-")
                 assert seen == [format_job_id(job), "the node", False, (1, 2), "the opener's"]
 
@@ -124,11 +131,11 @@ def test_returned_awaitable_runs_on_loop_in_same_context() -> None:
         return await asyncio.wrap_future(future)
 
     async def scenario() -> None:
-        async with Stage(task(outer), task(outer_with_a_future)) as stage:
-            job = stage.submit(outer, x=5)
-            seen = decode((await stage.end_of(job)).outcome.result)
+        async with Harness(task(outer), task(outer_with_a_future)) as harness:
+            job = harness.submit(outer, x=5)
+            seen = decode((await harness.wait_finished(job)).outcome.result)
             assert seen == [threading.current_thread().name, "the decorator's", format_job_id(job), 5]
-            assert decode((await stage.run(outer_with_a_future, x=5)).outcome.result) == 5
+            assert decode((await harness.run(outer_with_a_future, x=5)).outcome.result) == 5
 
     asyncio.run(scenario())
 
@@ -139,28 +146,28 @@ def test_returned_awaitable_can_be_cancelled() -> None:
 
     async def inner() -> None:
         inside.append("inner")
-        await asyncio.sleep(PATIENCE_S)
+        await asyncio.sleep(TIMEOUT_S)
 
     def outer(params: dict[str, Any]) -> Any:
         inside.append("outer")
-        gate.wait(PATIENCE_S)
+        gate.wait(TIMEOUT_S)
         return inner()
 
     def outer_in_time(params: dict[str, Any]) -> Any:
         return inner()
 
     async def scenario() -> None:
-        async with Stage(task(outer), task(outer_in_time, timeout_ms=50)) as stage:
-            early = stage.submit(outer)
+        async with Harness(task(outer), task(outer_in_time, timeout_ms=50)) as harness:
+            early = harness.submit(outer)
             await until(lambda: inside == ["outer"])
-            assert not stage.executor.cancel(early), "a thread cannot be interrupted"
+            assert not harness.executor.cancel(early), "a thread cannot be interrupted"
             gate.set()
-            assert (await stage.end_of(early)).disposition is Disposition.CANCELLED
-            late = stage.submit(outer)
+            assert (await harness.wait_finished(early)).disposition is Disposition.CANCELLED
+            late = harness.submit(outer)
             await until(lambda: inside[-2:] == ["outer", "inner"])
-            assert stage.executor.cancel(late)
-            assert (await stage.end_of(late)).disposition is Disposition.CANCELLED
-            assert (await stage.run(outer_in_time)).outcome.status is Status.TIMED_OUT
+            assert harness.executor.cancel(late)
+            assert (await harness.wait_finished(late)).disposition is Disposition.CANCELLED
+            assert (await harness.run(outer_in_time)).outcome.status is Status.TIMED_OUT
 
     asyncio.run(scenario())
 
@@ -179,17 +186,17 @@ def test_exceptions_in_threads_are_handled_as_in_coroutines() -> None:
         return object()
 
     async def scenario() -> None:
-        async with Stage(*(task(it, retries=1) for it in (fails, exits, asks, returns_badly))) as stage:
-            assert [(await stage.run(it)).disposition for it in (fails, exits, asks, returns_badly)] == [
+        async with Harness(*(task(item, retries=1) for item in (fails, exits, asks, returns_badly))) as harness:
+            assert [(await harness.run(item)).disposition for item in (fails, exits, asks, returns_badly)] == [
                 Disposition.RETRY,
                 Disposition.RETRY,
                 Disposition.RETRY,
                 Disposition.DONE,
             ]
-            failure = stage.ended[1].outcome.failure
+            failure = harness.finished_jobs[1].outcome.failure
             assert failure is not None
             assert (failure.kind, failure.traceback.count("File ")) == ("ValueError", 1)
-            assert stage.ended[3].delay_ms == 2000
+            assert harness.finished_jobs[3].delay_ms == 2000
 
     asyncio.run(scenario())
 
@@ -198,22 +205,22 @@ def test_pool_grows_on_demand_and_reuses_threads() -> None:
     gate = threading.Event()
 
     def stay(params: dict[str, Any]) -> None:
-        assert gate.wait(PATIENCE_S)
+        assert gate.wait(TIMEOUT_S)
 
     async def scenario() -> None:
-        async with Stage(task(stay), workers=3) as stage:
-            before = our_threads()
-            jobs = [stage.submit(stay) for _ in range(4)]
-            await until(lambda: len(stage.started) == 3)
-            await until(lambda: len(our_threads() - before) == 3)
-            assert len(stage.started) == 3
+        async with Harness(task(stay), workers=3) as harness:
+            before = zhero_threads()
+            jobs = [harness.submit(stay) for _ in range(4)]
+            await until(lambda: len(harness.started) == 3)
+            await until(lambda: len(zhero_threads() - before) == 3)
+            assert len(harness.started) == 3
             gate.set()
             for job in jobs:
-                assert (await stage.end_of(job)).disposition is Disposition.DONE
+                assert (await harness.wait_finished(job)).disposition is Disposition.DONE
             for _ in range(20):
-                await stage.run(stay)
-            assert len(our_threads() - before) == 3
-        assert not our_threads() - before
+                await harness.run(stay)
+            assert len(zhero_threads() - before) == 3
+        assert not zhero_threads() - before
 
     asyncio.run(scenario())
 
@@ -223,9 +230,9 @@ def test_all_results_of_many_jobs_are_delivered() -> None:
         return int(params["x"]) * 2
 
     async def scenario() -> None:
-        async with Stage(task(double), workers=8) as stage:
-            jobs = [stage.submit(double, x=x) for x in range(1000)]
-            results = [decode((await stage.end_of(job)).outcome.result) for job in jobs]
+        async with Harness(task(double), workers=8) as harness:
+            jobs = [harness.submit(double, x=x) for x in range(1000)]
+            results = [decode((await harness.wait_finished(job)).outcome.result) for job in jobs]
             assert results == [x * 2 for x in range(1000)]
 
     asyncio.run(scenario())
@@ -240,7 +247,7 @@ def test_timed_out_thread_is_abandoned_and_replaced(
     def stay(params: dict[str, Any]) -> str:
         begun.set()
         try:
-            assert gate.wait(PATIENCE_S)
+            assert gate.wait(TIMEOUT_S)
             return "late"
         finally:
             ended.set()
@@ -249,21 +256,21 @@ def test_timed_out_thread_is_abandoned_and_replaced(
         pass
 
     async def scenario() -> None:
-        async with Stage(task(stay, timeout_ms=300), task(quick), workers=1) as stage:
-            before = our_threads()
+        async with Harness(task(stay, timeout_ms=300), task(quick), workers=1) as harness:
+            before = zhero_threads()
             try:
-                job = stage.submit(stay)
+                job = harness.submit(stay)
                 await until(begun.is_set)  # otherwise there is no thread to abandon
-                assert (await stage.end_of(job)).outcome.status is Status.TIMED_OUT
-                assert any(format_job_id(job) in it.getMessage() for it in caplog.records)
-                assert (await stage.run(quick)).disposition is Disposition.DONE, "the slot is free again"
-                assert len(our_threads() - before) == 2, "the abandoned thread has been replaced"
+                assert (await harness.wait_finished(job)).outcome.status is Status.TIMED_OUT
+                assert any(format_job_id(job) in item.getMessage() for item in caplog.records)
+                assert (await harness.run(quick)).disposition is Disposition.DONE, "the slot is free again"
+                assert len(zhero_threads() - before) == 2, "the abandoned thread has been replaced"
             finally:
                 gate.set()
             await until(ended.is_set)
-            await until(lambda: len(our_threads() - before) == 1)
-            assert (await stage.run(quick)).disposition is Disposition.DONE
-            assert len(stage.ended) == 3
+            await until(lambda: len(zhero_threads() - before) == 1)
+            assert (await harness.run(quick)).disposition is Disposition.DONE
+            assert len(harness.finished_jobs) == 3
 
     asyncio.run(scenario())
 
@@ -271,8 +278,8 @@ def test_timed_out_thread_is_abandoned_and_replaced(
 @pytest.mark.parametrize("fails", [False, True])
 def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
     def polls(params: dict[str, Any]) -> str:
-        here = current()
-        while not here.cancelled:
+        context = current()
+        while not context.cancelled:
             pause.wait(0.001)
         if fails:
             raise InterruptedError("stopped")
@@ -281,11 +288,11 @@ def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
     pause = threading.Event()
 
     async def scenario() -> None:
-        async with Stage(task(polls, retries=5), workers=1) as stage:
-            job = stage.submit(polls)
-            await until(lambda: job in stage.started)
-            assert not stage.executor.cancel(job)
-            finished = await stage.end_of(job)
+        async with Harness(task(polls, retries=5), workers=1) as harness:
+            job = harness.submit(polls)
+            await until(lambda: job in harness.started)
+            assert not harness.executor.cancel(job)
+            finished = await harness.wait_finished(job)
             assert finished.disposition is (Disposition.CANCELLED if fails else Disposition.DONE)
 
     asyncio.run(scenario())
@@ -298,7 +305,7 @@ def test_thread_job_can_wait_for_another_with_one_slot() -> None:
     def parent(params: dict[str, Any]) -> int:
         children.put_nowait(None)
         with executor.waiting_sync():
-            assert answered.wait(PATIENCE_S)
+            assert answered.wait(TIMEOUT_S)
         return 2
 
     answered = threading.Event()
@@ -306,15 +313,15 @@ def test_thread_job_can_wait_for_another_with_one_slot() -> None:
     async def scenario() -> None:
         nonlocal children, executor
         children = asyncio.Queue()
-        async with Stage(task(child), task(parent), workers=1) as stage:
-            executor = stage.executor
-            job = stage.submit(parent)
-            other = stage.submit(child)
-            await stage.end_of(other)
-            assert job not in stage.ended
+        async with Harness(task(child), task(parent), workers=1) as harness:
+            executor = harness.executor
+            job = harness.submit(parent)
+            other = harness.submit(child)
+            await harness.wait_finished(other)
+            assert job not in harness.finished_jobs
             answered.set()
-            assert decode((await stage.end_of(job)).outcome.result) == 2
-            assert (await stage.run(child)).disposition is Disposition.DONE
+            assert decode((await harness.wait_finished(job)).outcome.result) == 2
+            assert (await harness.run(child)).disposition is Disposition.DONE
             assert executor.capacity() == 1
             with pytest.raises(RuntimeError, match="block the event loop"), executor.waiting_sync():
                 pass
@@ -330,13 +337,13 @@ def test_close_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) 
 
     def stay(params: dict[str, Any]) -> None:
         begun.set()
-        gate.wait(PATIENCE_S)
+        gate.wait(TIMEOUT_S)
 
     async def scenario() -> None:
-        async with Stage(task(stay), workers=2) as stage:
-            stage.submit(stay)
+        async with Harness(task(stay), workers=2) as harness:
+            harness.submit(stay)
             await until(begun.is_set)
-        assert our_threads(), "close waited for the busy thread"
+        assert zhero_threads(), "close waited for the busy thread"
 
     try:
         asyncio.run(scenario())
@@ -350,26 +357,26 @@ def test_close_unblocks_a_thread_waiting_for_a_slot() -> None:
     def parent(params: dict[str, Any]) -> None:
         with executor.waiting_sync():
             waiting.set()
-            gate.wait(PATIENCE_S)
+            gate.wait(TIMEOUT_S)
 
     def stay(params: dict[str, Any]) -> None:
-        gate.wait(PATIENCE_S)
-        executor_closed.wait(PATIENCE_S)
+        gate.wait(TIMEOUT_S)
+        executor_closed.wait(TIMEOUT_S)
 
     executor_closed = threading.Event()
 
     async def scenario() -> None:
         nonlocal executor
-        async with Stage(task(parent), task(stay), workers=1) as stage:
-            executor = stage.executor
-            stage.submit(parent)
+        async with Harness(task(parent), task(stay), workers=1) as harness:
+            executor = harness.executor
+            harness.submit(parent)
             await until(waiting.is_set)
-            stage.submit(stay)
-            await until(lambda: len(stage.started) == 2)
+            harness.submit(stay)
+            await until(lambda: len(harness.started) == 2)
             gate.set()  # the parent job resumes and finds the slot taken
         assert asyncio.all_tasks() == {asyncio.current_task()}
         executor_closed.set()
-        await until(lambda: not our_threads())
+        await until(lambda: not zhero_threads())
 
     executor: Executor
     asyncio.run(scenario())
@@ -381,17 +388,17 @@ def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
     def parent(params: dict[str, Any]) -> None:
         with executor.waiting_sync():
             waiting.set()
-            gate.wait(PATIENCE_S)
+            gate.wait(TIMEOUT_S)
         ended.set()
 
     async def scenario() -> None:
         nonlocal executor
-        async with Stage(task(parent), workers=1) as stage:
-            executor = stage.executor
-            stage.submit(parent)
+        async with Harness(task(parent), workers=1) as harness:
+            executor = harness.executor
+            harness.submit(parent)
             await until(waiting.is_set)
         gate.set()
-        assert ended.wait(PATIENCE_S)  # while this blocks the loop
+        assert ended.wait(TIMEOUT_S)  # while this blocks the loop
 
     executor: Executor
     asyncio.run(scenario())
@@ -403,7 +410,7 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
 
     def stay() -> CallResult:
         begun.append(threading.current_thread().name)
-        gate.wait(PATIENCE_S)
+        gate.wait(TIMEOUT_S)
         return SUCCEEDED
 
     async def scenario() -> None:
@@ -414,14 +421,14 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
                 await until(lambda count=count: len(begun) == count)  # type: ignore[misc]
                 running.cancel()
                 await asyncio.wait([running])
-            assert len(our_threads()) == 20
+            assert len(zhero_threads()) == 20
             gate.set()
             assert await threads.run(stay, copy_context()) is SUCCEEDED
-            await until(lambda: len(our_threads()) == 1)
+            await until(lambda: len(zhero_threads()) == 1)
         finally:
             gate.set()
             threads.close()
-        assert not our_threads()
+        assert not zhero_threads()
 
     asyncio.run(scenario())
 
@@ -442,13 +449,13 @@ def test_call_cancelled_before_it_starts_is_skipped() -> None:
         try:
             await threads.run(work("first"), copy_context())
             sys.setswitchinterval(100)  # keeps the pool thread from running until this one yields
-            given_up = threads.run(work("given up"), copy_context())
-            given_up.send(None)
+            cancelled_call = threads.run(work("given up"), copy_context())
+            cancelled_call.send(None)
             with pytest.raises(asyncio.CancelledError):
-                given_up.throw(asyncio.CancelledError())
+                cancelled_call.throw(asyncio.CancelledError())
             sys.setswitchinterval(interval)
             await threads.run(work("last"), copy_context())
-            await until(lambda: len(our_threads()) == 1)
+            await until(lambda: len(zhero_threads()) == 1)
         finally:
             sys.setswitchinterval(interval)
             threads.close()

@@ -13,7 +13,7 @@ from zhero.core.schema.values import Disposition, format_job_id
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
 
-from ...test_executor import Stage, nothing, task, until
+from ...test_executor import Harness, nothing, task, until
 
 Current = "asyncio.Task[Any]"
 
@@ -23,25 +23,25 @@ references: list[weakref.ref[Current]] = []
 ended: list[str] = []
 
 
-def here() -> Current:
+def current_task() -> Current:
     current = asyncio.current_task()
     assert current is not None
     return current
 
 
 def leave_attribute() -> None:
-    here().user = "ann"  # type: ignore[attr-defined]
+    current_task().user = "ann"  # type: ignore[attr-defined]
 
 
 TRACES: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
-    "key": (lambda: by_key.setdefault(here(), "ann"), lambda: by_key.get(here())),
-    "weak key": (lambda: by_weak_key.setdefault(here(), "ann"), lambda: by_weak_key.get(here())),
+    "key": (lambda: by_key.setdefault(current_task(), "ann"), lambda: by_key.get(current_task())),
+    "weak key": (lambda: by_weak_key.setdefault(current_task(), "ann"), lambda: by_weak_key.get(current_task())),
     "weak reference": (
-        lambda: references.append(weakref.ref(here())),
-        lambda: any(it() is here() for it in references) or None,
+        lambda: references.append(weakref.ref(current_task())),
+        lambda: any(reference() is current_task() for reference in references) or None,
     ),
-    "attribute": (leave_attribute, lambda: getattr(here(), "user", None)),
-    "name": (lambda: here().set_name("ann"), lambda: "ann" if here().get_name() == "ann" else None),
+    "attribute": (leave_attribute, lambda: getattr(current_task(), "user", None)),
+    "name": (lambda: current_task().set_name("ann"), lambda: "ann" if current_task().get_name() == "ann" else None),
 }
 
 
@@ -61,23 +61,23 @@ def test_state_attached_to_task_is_hidden_from_next_job(trace: str, waits: bool)
         found.append(find())
 
     async def scenario() -> None:
-        async with Stage(task("leaves", leaves), task("looks", looks), workers=1) as stage:
-            stage.submit("leaves")
-            assert (await stage.run("looks")).disposition is Disposition.DONE
+        async with Harness(task("leaves", leaves), task("looks", looks), workers=1) as harness:
+            harness.submit("leaves")
+            assert (await harness.run("looks")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
-    mine, others = found
-    assert mine is not None
-    assert others is None
+    seen_by_same_job, seen_by_next_job = found
+    assert seen_by_same_job is not None
+    assert seen_by_next_job is None
 
 
 def test_task_done_callback_runs_when_the_job_finishes() -> None:
     async def calls(params: dict[str, Any]) -> None:
-        here().add_done_callback(lambda _: ended.append("closed"))
+        current_task().add_done_callback(lambda _: ended.append("closed"))
 
     async def scenario() -> None:
-        async with Stage(task("calls", calls), workers=1) as stage:
-            await stage.run("calls")
+        async with Harness(task("calls", calls), workers=1) as harness:
+            await harness.run("calls")
             await until(lambda: ended == ["closed"])
 
     asyncio.run(scenario())
@@ -87,22 +87,22 @@ def test_asyncio_task_name_identifies_the_job() -> None:
     names: list[str] = []
 
     async def tells(params: dict[str, Any]) -> None:
-        names.append(here().get_name())
+        names.append(current_task().get_name())
 
     async def scenario() -> None:
-        async with Stage(task("tells", tells), workers=1) as stage:
-            jobs = [(await stage.run("tells")).job for _ in range(2)]
+        async with Harness(task("tells", tells), workers=1) as harness:
+            jobs = [(await harness.run("tells")).job for _ in range(2)]
             assert names == [f"tells {format_job_id(job)}" for job in jobs]
 
     asyncio.run(scenario())
 
 
 def test_jobs_that_attach_nothing_share_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    made: list[str] = []
+    created: list[str] = []
 
     class Counted(WorkerTask):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            made.append("one")
+            created.append("one")
             super().__init__(*args, **kwargs)
 
     monkeypatch.setattr(executor_module, "WorkerTask", Counted)
@@ -112,9 +112,9 @@ def test_jobs_that_attach_nothing_share_one_task(monkeypatch: pytest.MonkeyPatch
             await asyncio.sleep(0)
 
     async def scenario() -> None:
-        async with Stage(task("it", nothing), task("waits", waits), workers=1) as stage:
+        async with Harness(task("it", nothing), task("waits", waits), workers=1) as harness:
             for name in ["it", "waits"] * 50:
-                await stage.run(name)
+                await harness.run(name)
 
     asyncio.run(scenario())
-    assert len(made) == 1
+    assert len(created) == 1

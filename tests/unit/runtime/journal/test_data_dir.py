@@ -16,10 +16,10 @@ from zhero.runtime.journal.journal import Journal
 
 
 def test_directory_is_locked_until_closed(tmp_path: Path) -> None:
-    held = DataDir(tmp_path / "data")
+    locked = DataDir(tmp_path / "data")
     with pytest.raises(DataDirLocked, match=r"in use by process \d+.*Stop that process"):
         DataDir(tmp_path / "data")
-    held.close()
+    locked.close()
     DataDir(tmp_path / "data").close()
 
 
@@ -30,11 +30,11 @@ def modes(folder: Path) -> dict[str, int]:
 def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
-        held = DataDir(tmp_path / "data")
-        journal = Journal(held.folder, "shop", "process", 1)
-        found = modes(held.folder)
+        locked = DataDir(tmp_path / "data")
+        journal = Journal(locked.folder, "shop", "process", 1)
+        found = modes(locked.folder)
         journal.close()
-        held.close()
+        locked.close()
     finally:
         os.umask(before)
     assert {"lock", "place", "reserve", DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= found.keys()
@@ -62,45 +62,45 @@ def test_world_writable_directory_is_refused(tmp_path: Path) -> None:
 def test_node_locks_the_lowest_free_slot(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     warnings: list[str] = []
-    held = [lock_free_slot(root, warnings) for _ in range(3)]
-    assert [it.folder.name for it in held] == ["0", "1", "2"]
-    held[1].close()
+    locked = [lock_free_slot(root, warnings) for _ in range(3)]
+    assert [item.folder.name for item in locked] == ["0", "1", "2"]
+    locked[1].close()
     again = lock_free_slot(root, warnings)
     assert again.folder.name == "1"
     assert warnings == []
     assert (tmp_path / ".zhero" / ".gitignore").read_text() == "*\n"
-    for it in (held[0], again, held[2]):
-        it.close()
+    for item in (locked[0], again, locked[2]):
+        item.close()
 
 
 def test_slot_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    anothers = tmp_path / "shop" / "0"
-    anothers.mkdir(parents=True)
+    foreign_slot = tmp_path / "shop" / "0"
+    foreign_slot.mkdir(parents=True)
     access, open_ = os.access, os.open
 
     def refuse(path: Path | str, flags: int, mode: int = 0o777) -> int:
-        if anothers in Path(path).parents:
+        if foreign_slot in Path(path).parents:
             raise PermissionError(errno.EACCES, "Permission denied")
         return open_(path, flags, mode)
 
     monkeypatch.setattr(os, "open", refuse)
-    monkeypatch.setattr(os, "access", lambda path, mode: path != anothers and access(path, mode))
+    monkeypatch.setattr(os, "access", lambda path, mode: path != foreign_slot and access(path, mode))
     warnings: list[str] = []
-    held = lock_free_slot(tmp_path / "shop", warnings)
-    held.close()
-    assert (held.folder.name, warnings) == ("1", [])
+    locked = lock_free_slot(tmp_path / "shop", warnings)
+    locked.close()
+    assert (locked.folder.name, warnings) == ("1", [])
 
 
 def test_only_unlocked_slots_with_a_journal_are_listed(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
-    held = [lock_free_slot(root, []) for _ in range(3)]
-    for it in held[:2]:
-        (it.folder / DATABASE_FILE).touch()
+    locked = [lock_free_slot(root, []) for _ in range(3)]
+    for item in locked[:2]:
+        (item.folder / DATABASE_FILE).touch()
     assert list(unlocked_slots(root)) == []
-    held[1].close()
-    held[2].close()
+    locked[1].close()
+    locked[2].close()
     assert list(unlocked_slots(root)) == [root / "1"]
-    held[0].close()
+    locked[0].close()
 
 
 def test_copied_directory_is_refused(tmp_path: Path) -> None:
@@ -135,8 +135,8 @@ def test_copied_directory_is_refused(tmp_path: Path) -> None:
 def test_same_directory_is_accepted_after_host_name_change(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, place: str, is_taken_up: bool
 ) -> None:
-    it = tmp_path.stat()
-    names = {"host": socket.gethostname(), "inode": it.st_ino, "device": it.st_dev}
+    item = tmp_path.stat()
+    names = {"host": socket.gethostname(), "inode": item.st_ino, "device": item.st_dev}
     (tmp_path / "place").write_text(place.format(**names))
     if not is_taken_up:
         with pytest.raises(DataDirInvalid, match="was copied or restored"):

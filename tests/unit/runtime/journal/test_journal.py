@@ -78,26 +78,26 @@ from zhero.runtime.journal.tables import Op
 from zhero.runtime.journal.wal import find_wal_damage
 from zhero.sim.surroundings.disk import SimDisk
 
-PATIENCE_S = 60.0
-LIFE = Incarnation(NodeId(bytes(16)), 1_000, 0)
+TIMEOUT_S = 60.0
+INCARNATION = Incarnation(NodeId(bytes(16)), 1_000, 0)
 OTHER = Incarnation(NodeId(b"o" * 16), 1_000, 0)
 HEADER = Header("send_email")
 NOW_MS = 1_700_000_000_000
-JOBS = 6
+LIVE_JOB_ITEMS = 6
 """The number of leading items of `shard_state` that describe live jobs."""
 
 
-class Kept:
+class JournalRecorder:
     """An open journal, and a record of its callbacks."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
         self.faults: list[DiskFault] = []
-        self.has_room = threading.Event()
+        self.has_space = threading.Event()
         self.is_faulty = threading.Event()
         self._written = 0
         self._changed = threading.Condition()
-        journal.start(self._on_written, self._on_fault, self.has_room.set)
+        journal.start(self._on_written, self._on_fault, self.has_space.set)
 
     def _on_written(self, ticket: int) -> None:
         with self._changed:
@@ -113,7 +113,7 @@ class Kept:
     def wait(self, ticket: int) -> None:
         """Wait until the ticket is written. Keep waiting on a full disk, but fail at once on a permanent error."""
         with self._changed:
-            self._changed.wait_for(lambda: self._written >= ticket or DiskFault.FAILED in self.faults, PATIENCE_S)
+            self._changed.wait_for(lambda: self._written >= ticket or DiskFault.FAILED in self.faults, TIMEOUT_S)
             assert self._written >= ticket, (self._written, self.faults)
 
     def append(self, persist: Persist) -> None:
@@ -121,33 +121,35 @@ class Kept:
 
 
 @contextmanager
-def opened(folder: Path, cluster: str = "shop", level: str = "process", now_ms: int = NOW_MS) -> Iterator[Kept]:
-    kept = Kept(Journal(folder, cluster, level, now_ms))
+def opened(
+    folder: Path, cluster: str = "shop", level: str = "process", now_ms: int = NOW_MS
+) -> Iterator[JournalRecorder]:
+    recorder = JournalRecorder(Journal(folder, cluster, level, now_ms))
     try:
-        yield kept
+        yield recorder
     finally:
-        kept.journal.close()
+        recorder.journal.close()
 
 
-class Home:
+class JournaledPrimary:
     """A primary that journals its shard as the engine does. `stored` is the segment that it continues, if any."""
 
-    def __init__(self, slice_: Shard | None = None, found: StoredSegment | None = None) -> None:
+    def __init__(self, shard: Shard | None = None, stored: StoredSegment | None = None) -> None:
         self.outbox = Outbox()
-        roster = MemberList(MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
-        self.log = ShardLog(slice_ or Shard("own", LIFE, 1, Limits()))
+        member_list = MemberList(MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:1", 1, "0"))
+        self.log = ShardLog(shard or Shard("own", INCARNATION, 1, Limits()))
         shards = LocalShards(self.log)
         replicas = Replicas(shards, Limits(), self.outbox)
-        self.journal = JournalWriter(roster, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
-        if found is not None:
-            self.journal.attach(self.log, found)
+        self.journal = JournalWriter(member_list, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
+        if stored is not None:
+            self.journal.attach(self.log, stored)
 
-    def decide(self, *entries: Entry) -> Persist | None:
+    def apply(self, *entries: Entry) -> Persist | None:
         for entry in entries:
             self.log.append(entry)
         self.log.shard.finished.clear()
         self.journal.flush(None, NOW_MS)
-        found = [it for it in self.outbox.drain() if isinstance(it, Persist)]
+        found = [item for item in self.outbox.drain() if isinstance(item, Persist)]
         assert len(found) <= 1
         return found[0] if found else None
 
@@ -157,7 +159,7 @@ def put(first: int, count: int, *, due_at_ms: int = 0, keyed: bool = False) -> P
     return Put(HEADER, jobs, NOW_MS, due_at_ms, keyed)
 
 
-def told(shard: Shard) -> tuple[object, ...]:
+def shard_state(shard: Shard) -> tuple[object, ...]:
     """Return a shard's whole state in comparable form, starting with its live jobs."""
     remembered = Chunk()
     for job in shard.results.jobs():
@@ -169,7 +171,7 @@ def told(shard: Shard) -> tuple[object, ...]:
         sorted(shard.dead.items()),
         sorted(shard.schedules.items()),
         sorted(shard.keyed),
-        sorted((it.job, it.outcome.status.value, it.at_ms, it.ttl_ms) for it in remembered.results),
+        sorted((item.job, item.outcome.status.value, item.at_ms, item.ttl_ms) for item in remembered.results),
         sorted(remembered.keyed_ids),
         shard.limiter_states,
         shard.last_index,
@@ -180,57 +182,61 @@ def told(shard: Shard) -> tuple[object, ...]:
 @pytest.mark.parametrize("level", ["process", "power"])
 @pytest.mark.parametrize("count", [10, 25_000])
 def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, count: int) -> None:
-    home, simulated = Home(), SimDisk(LIFE.node)
+    primary, simulated = JournaledPrimary(), SimDisk(INCARNATION.node)
     jobs = [JobId(number) for number in range(1, count + 1)]
     steps = [
         [put(1, count), ScheduleSet("tick", 1_000, False, 7, NOW_MS + 5)],
         [put(count + 1, 3, due_at_ms=NOW_MS + 50), put(count + 10, 1, keyed=True)],
-        [Assigned(jobs[:6], LIFE, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])],
+        [Assigned(jobs[:6], INCARNATION, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])],
         [Done(jobs[:4], [SUCCEEDED, Outcome(Status.CANCELLED), SUCCEEDED, SUCCEEDED], NOW_MS + 3)],
         [RetryAt(jobs[4], Outcome(Status.FAILED), NOW_MS + 500, True), Due([JobId(count + 1)])],
         [Assigned([JobId(count + 10)], OTHER), Done([JobId(count + 10)], [SUCCEEDED], NOW_MS + 9)],
     ]
-    with opened(tmp_path, level=level) as kept:
-        node, boot = kept.journal.node, kept.journal.boot
+    with opened(tmp_path, level=level) as recorder:
+        node, boot = recorder.journal.node, recorder.journal.boot
         for entries in steps:
-            persist = home.decide(*entries)
+            persist = primary.apply(*entries)
             assert persist is not None
             simulated.write([persist])
-            kept.append(persist)
-        kept.wait(len(steps))
-    with opened(tmp_path, level=level) as kept:
-        assert kept.journal.damage == []
-        assert (kept.journal.node, kept.journal.boot) == (node, boot + 1)
-        (shelf,) = kept.journal.contents.segments
-        again = rebuilt(kept.journal)
-        assert told(again) == told(home.log.shard)
-        assert (shelf.last_index > 0) == (count > 20_000)
-        assert [it.chunks_bytes for it in simulated.read().segments] == [shelf.chunks_bytes]
-        again.check()
+            recorder.append(persist)
+        recorder.wait(len(steps))
+    with opened(tmp_path, level=level) as recorder:
+        assert recorder.journal.damage == []
+        assert (recorder.journal.node, recorder.journal.boot) == (node, boot + 1)
+        (segment,) = recorder.journal.contents.segments
+        restored = rebuilt(recorder.journal)
+        assert shard_state(restored) == shard_state(primary.log.shard)
+        assert (segment.last_index > 0) == (count > 20_000)
+        assert [item.chunks_bytes for item in simulated.read().segments] == [segment.chunks_bytes]
+        restored.check()
 
 
 def rebuilt(journal: Journal) -> Shard:
-    (shelf,) = journal.contents.segments
-    shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
-    shard.import_chunk(shelf.contents)
-    shard.epoch, shard.last_index = shelf.epoch, max(0, shelf.last_index)
-    for entry in shelf.entries:
+    (segment,) = journal.contents.segments
+    shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, Limits())
+    shard.import_chunk(segment.contents)
+    shard.epoch, shard.last_index = segment.epoch, max(0, segment.last_index)
+    for entry in segment.entries:
         shard.apply(entry)
     return shard
 
 
 def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
-    home = Home()
+    primary = JournaledPrimary()
     ticket = 0
-    with opened(tmp_path) as kept:
+    with opened(tmp_path) as recorder:
         for first in range(1, 75_001, 25_000):
             jobs = [JobId(number) for number in range(first, first + 25_000)]
-            for entries in ([put(first, 25_000)], [Assigned(jobs, LIFE)], [Done(jobs, [SUCCEEDED] * 25_000, NOW_MS)]):
-                persist = home.decide(*entries)
+            for entries in (
+                [put(first, 25_000)],
+                [Assigned(jobs, INCARNATION)],
+                [Done(jobs, [SUCCEEDED] * 25_000, NOW_MS)],
+            ):
+                persist = primary.apply(*entries)
                 assert persist is not None
-                kept.append(persist)
+                recorder.append(persist)
                 ticket += 1
-        kept.wait(ticket)
+        recorder.wait(ticket)
     db = sqlite3.connect(tmp_path / DATABASE_FILE)
     assert db.execute("SELECT count(*) FROM portions").fetchone() == (0,)
     assert db.execute("SELECT count(*) FROM log").fetchone() == (0,)
@@ -238,32 +244,32 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
 
 
 def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:
-    home = Home()
-    with opened(tmp_path) as kept:
-        persist = home.decide(put(1, 20_000))
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
+        persist = primary.apply(put(1, 20_000))
         assert persist is not None
-        kept.append(persist)
-        kept.append(Persist(2, [DeleteSegment(1), ClusterMetadata([OTHER.node], None)]))
-        kept.wait(2)
-    with opened(tmp_path) as kept:
-        assert kept.journal.contents.segments == []
-        assert kept.journal.contents.metadata == ClusterMetadata([OTHER.node], None)
+        recorder.append(persist)
+        recorder.append(Persist(2, [DeleteSegment(1), ClusterMetadata([OTHER.node], None)]))
+        recorder.wait(2)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.segments == []
+        assert recorder.journal.contents.metadata == ClusterMetadata([OTHER.node], None)
 
 
 def test_incomplete_replica_is_not_restored(tmp_path: Path) -> None:
-    with opened(tmp_path) as kept:
-        shard_id = Home().log.id
-        kept.append(Persist(1, [CreateSegment(1, shard_id, True, 5)]))
-        kept.wait(1)
-    with opened(tmp_path) as kept:
-        assert kept.journal.contents.segments == []
+    with opened(tmp_path) as recorder:
+        shard_id = JournaledPrimary().log.id
+        recorder.append(Persist(1, [CreateSegment(1, shard_id, True, 5)]))
+        recorder.wait(1)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.segments == []
 
 
 def test_boot_time_increases_even_if_the_clock_goes_back(tmp_path: Path) -> None:
-    with opened(tmp_path, now_ms=NOW_MS) as kept:
-        node = kept.journal.node
-    with opened(tmp_path, now_ms=NOW_MS - 5_000) as kept:
-        assert (kept.journal.node, kept.journal.boot) == (node, NOW_MS + 1)
+    with opened(tmp_path, now_ms=NOW_MS) as recorder:
+        node = recorder.journal.node
+    with opened(tmp_path, now_ms=NOW_MS - 5_000) as recorder:
+        assert (recorder.journal.node, recorder.journal.boot) == (node, NOW_MS + 1)
 
 
 def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) -> None:
@@ -292,7 +298,7 @@ def compacts_on_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(compaction, name, value)
 
 
-def files_of(folder: Path, into: Path) -> Path:
+def copy_files(folder: Path, into: Path) -> Path:
     """Copy the database files as they are, because an open journal locks out other connections."""
     into.mkdir(exist_ok=True)
     for end in ("", "-wal"):
@@ -300,7 +306,7 @@ def files_of(folder: Path, into: Path) -> Path:
     return into
 
 
-def portions_count(folder: Path) -> int:
+def chunks_count(folder: Path) -> int:
     with contextlib.closing(sqlite3.connect(folder / DATABASE_FILE)) as db:
         (count,) = db.execute("SELECT count(*) FROM portions").fetchone()
     return int(count)
@@ -311,104 +317,106 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
     jobs = [JobId(number) for number in range(1, 41)]
     turns: list[list[Entry]] = [
         [put(1, 40)],
-        [Assigned(jobs[:9], LIFE), put(50, 20, due_at_ms=NOW_MS + 50)],
+        [Assigned(jobs[:9], INCARNATION), put(50, 20, due_at_ms=NOW_MS + 50)],
         [Done(jobs[:5], [SUCCEEDED] * 5, NOW_MS + 3), RetryAt(jobs[5], Outcome(Status.FAILED), NOW_MS + 500, True)],
         [Due([JobId(50), JobId(51)]), DeadLettered(jobs[6], Outcome(Status.FAILED), NOW_MS)],
         [put(1, 3, keyed=True), Moved(jobs[20:25])],
-        [Assigned(jobs[:2], LIFE), Done(jobs[:1], [SUCCEEDED], NOW_MS + 4)],
+        [Assigned(jobs[:2], INCARNATION), Done(jobs[:1], [SUCCEEDED], NOW_MS + 4)],
         [DeadLetterRemoved(jobs[6]), put(7, 1)],
-        [Assigned([jobs[6]], LIFE), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
+        [Assigned([jobs[6]], INCARNATION), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
     ]
-    home = Home()
+    primary = JournaledPrimary()
     for entries in turns:
-        with opened(tmp_path) as kept:
-            persist = home.decide(*entries)
+        with opened(tmp_path) as recorder:
+            persist = primary.apply(*entries)
             assert persist is not None
-            kept.append(persist)
-            kept.wait(persist.ticket)
-        with opened(tmp_path) as kept:
-            assert kept.journal.damage == []
-            (shelf,) = kept.journal.contents.segments
-            assert shelf.entries == []
-            again = rebuilt(kept.journal)
-            again.check()
+            recorder.append(persist)
+            recorder.wait(persist.ticket)
+        with opened(tmp_path) as recorder:
+            assert recorder.journal.damage == []
+            (segment,) = recorder.journal.contents.segments
+            assert segment.entries == []
+            restored = rebuilt(recorder.journal)
+            restored.check()
             # only live jobs: this test reuses ids whose results are still stored
-            assert told(again)[:JOBS] == told(home.log.shard)[:JOBS]
-            home = Home(again, shelf)
+            assert shard_state(restored)[:LIVE_JOB_ITEMS] == shard_state(primary.log.shard)[:LIVE_JOB_ITEMS]
+            primary = JournaledPrimary(restored, segment)
 
 
 @pytest.mark.usefixtures("compacts_on_every_write")
 def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
-    home, standing, turns = Home(), 60, 150
+    primary, backlog, turns = JournaledPrimary(), 60, 150
     counts: list[int] = []
-    with opened(tmp_path) as kept:
+    with opened(tmp_path) as recorder:
         for first in range(1, turns * 20, 20):
-            over = [JobId(job) for job in range(max(1, first - standing), first - standing + 20)]
-            lent = [Assigned(over, LIFE), Done(over, [SUCCEEDED] * len(over), NOW_MS)] if over else []
-            persist = home.decide(put(first, 20), *lent)
+            over = [JobId(job) for job in range(max(1, first - backlog), first - backlog + 20)]
+            assigned = [Assigned(over, INCARNATION), Done(over, [SUCCEEDED] * len(over), NOW_MS)] if over else []
+            persist = primary.apply(put(first, 20), *assigned)
             assert persist is not None
-            kept.append(persist)
-            kept.wait(persist.ticket)
-            counts.append(portions_count(files_of(tmp_path, tmp_path / "now")))
+            recorder.append(persist)
+            recorder.wait(persist.ticket)
+            counts.append(chunks_count(copy_files(tmp_path, tmp_path / "now")))
         assert counts[-1] <= max(counts) < 50  # about 400 were written
-        left = list(home.log.shard.ready)
-        assert len(left) == standing
-        persist = home.decide(Assigned(left, LIFE), Done(left, [SUCCEEDED] * len(left), NOW_MS))
+        left = list(primary.log.shard.ready)
+        assert len(left) == backlog
+        persist = primary.apply(Assigned(left, INCARNATION), Done(left, [SUCCEEDED] * len(left), NOW_MS))
         assert persist is not None
-        kept.append(persist)
-        kept.wait(persist.ticket)
-        assert portions_count(files_of(tmp_path, tmp_path / "now")) == 0
+        recorder.append(persist)
+        recorder.wait(persist.ticket)
+        assert chunks_count(copy_files(tmp_path, tmp_path / "now")) == 0
 
 
 @pytest.mark.usefixtures("compacts_on_every_write")
 def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         for turn, at_ms in enumerate((1, 2, 2, 3, 3, 3, 4)):
             entry = put(1000 - 100 * at_ms + 10 * turn, 10)
             entry.at_ms += at_ms
-            persist = home.decide(entry)
+            persist = primary.apply(entry)
             assert persist is not None
-            kept.append(persist)
-        kept.wait(7)
-    order = list(home.log.shard.ready)
-    with opened(tmp_path) as kept:
-        again = rebuilt(kept.journal)
-        assert list(again.ready) == order
-        assert again.take(100, LIFE, {HEADER.work_key}) == order
+            recorder.append(persist)
+        recorder.wait(7)
+    order = list(primary.log.shard.ready)
+    with opened(tmp_path) as recorder:
+        restored = rebuilt(recorder.journal)
+        assert list(restored.ready) == order
+        assert restored.take(100, INCARNATION, {HEADER.work_key}) == order
 
 
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
-    written(tmp_path, 60_000)
-    assert portions_count(tmp_path) > 1
+    write_sample_journal(tmp_path, 60_000)
+    assert chunks_count(tmp_path) > 1
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.execute("UPDATE portions SET body = zeroblob(length(body)) WHERE number = 2")
         db.commit()
-    with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        assert "checksum mismatch in job chunk 2" in kept.journal.damage
-        (shelf,) = kept.journal.contents.segments
-        assert shelf.is_damaged
-        assert 20_000 < len(rebuilt(kept.journal)) < 60_000
+    with opened(tmp_path, now_ms=NOW_MS + 10) as recorder:
+        assert "checksum mismatch in job chunk 2" in recorder.journal.damage
+        (segment,) = recorder.journal.contents.segments
+        assert segment.is_damaged
+        assert 20_000 < len(rebuilt(recorder.journal)) < 60_000
 
 
 def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
     """A segment is reused if it held a replica that was incomplete when the process was killed."""
-    home = Home()
-    persist = home.decide(put(1, 20_000))
+    primary = JournaledPrimary()
+    persist = primary.apply(put(1, 20_000))
     assert persist is not None
-    with opened(tmp_path) as kept:
-        kept.append(
-            Persist(1, [replace(it, last_index=-1) if isinstance(it, CompactSegment) else it for it in persist.ops])
+    with opened(tmp_path) as recorder:
+        recorder.append(
+            Persist(
+                1, [replace(item, last_index=-1) if isinstance(item, CompactSegment) else item for item in persist.ops]
+            )
         )
-        kept.wait(1)
-    with opened(tmp_path) as kept:
-        assert kept.journal.contents.segments == []
-        persist = Home().decide(put(50_000, 30_000))
+        recorder.wait(1)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.segments == []
+        persist = JournaledPrimary().apply(put(50_000, 30_000))
         assert persist is not None
-        kept.append(persist)
-        kept.wait(1)
-    with opened(tmp_path) as kept:
-        assert len(rebuilt(kept.journal)) == 30_000
+        recorder.append(persist)
+        recorder.wait(1)
+    with opened(tmp_path) as recorder:
+        assert len(rebuilt(recorder.journal)) == 30_000
 
 
 # --- older versions -----------------------------------------------------------------------------------------------
@@ -422,7 +430,7 @@ log.
 """
 
 
-def sum_of(number: int, *parts: bytes) -> int:
+def row_checksum(number: int, *parts: bytes) -> int:
     """Return the checksum of a row."""
     return crc32(b"".join(parts), number & 0xFFFFFFFF)
 
@@ -441,20 +449,20 @@ def schema_of(folder: Path) -> list[tuple[str, str]]:
 def summary_of(journal: Journal) -> dict[str, Counter[str]]:
     """Count the jobs, schedules and results in each shard of the journal, by their description."""
     found: dict[str, Counter[str]] = {}
-    for shelf in journal.contents.segments:
-        shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
-        shard.import_chunk(shelf.contents)
-        for entry in shelf.entries:
+    for segment in journal.contents.segments:
+        shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, Limits())
+        shard.import_chunk(segment.contents)
+        for entry in segment.entries:
             shard.apply(entry)
         infos = [shard.info(job) for job in (*shard.ready, *shard.delayed, *shard.records, *shard.dead)]
-        counts = found[shelf.shard_id.name] = Counter(
-            f"{it.task} {it.state.value} {unpackb(it.params)}" for it in infos if it is not None
+        counts = found[segment.shard_id.name] = Counter(
+            f"{item.task} {item.state.value} {unpackb(item.params)}" for item in infos if item is not None
         )
         counts.update(
             f"{plan.task} each {plan.frequency_ms} from {plan.due_at_ms}" for plan in shard.schedules.values()
         )
         outcomes = map(shard.results.outcome, shard.results.jobs())
-        counts.update(f"{it.status.value} {it.result!r}" for it in outcomes if it is not None)
+        counts.update(f"{item.status.value} {item.result!r}" for item in outcomes if item is not None)
         counts["keyed"] = len(shard.keyed)
     return found
 
@@ -487,15 +495,15 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
     folder = tmp_path / "old"
     folder.mkdir()
     shutil.copy(old, folder / DATABASE_FILE)
-    with opened(folder, "golden") as kept:
-        assert not kept.journal.damage
-        assert kept.journal.node.hex() == "2256aff836761e694366e1b6b0e863ae"
-        first = summary_of(kept.journal)
+    with opened(folder, "golden") as recorder:
+        assert not recorder.journal.damage
+        assert recorder.journal.node.hex() == "2256aff836761e694366e1b6b0e863ae"
+        first = summary_of(recorder.journal)
         assert first == {"own": OLD_OWN, "delayed": OLD_DELAYED}
     assert version_of(folder) == VERSION
     assert schema_of(folder) == schema_of(new)
-    with opened(folder, "golden") as kept:
-        assert summary_of(kept.journal) == first
+    with opened(folder, "golden") as recorder:
+        assert summary_of(recorder.journal) == first
 
 
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
@@ -516,8 +524,8 @@ def test_migration_on_full_disk_leaves_journal_unchanged(
         with pytest.raises(DataDirInvalid, match=rf"from version {version} to version {VERSION} .* full; .* unchanged"):
             Journal(tmp_path, "golden", "process", NOW_MS)
     assert version_of(tmp_path) == version
-    with opened(tmp_path, "golden") as kept:
-        assert not kept.journal.damage
+    with opened(tmp_path, "golden") as recorder:
+        assert not recorder.journal.damage
 
 
 ROWS = [
@@ -550,7 +558,7 @@ def test_valid_rows_in_unknown_format_are_refused_unchanged(
         where = "WHERE kind & 7 > 1" if table == "jobs" else ""  # the bodies of queued jobs are raw bytes
         db.execute(f"UPDATE {table} SET body = ? {where}", [packb("of another time")])
         for first, *parts, old in db.execute(f"SELECT {number}, {over}, crc FROM {table} {where}").fetchall():
-            db.execute(f"UPDATE {table} SET crc = ? WHERE crc = ?", [sum_of(first, *parts), old])
+            db.execute(f"UPDATE {table} SET crc = ? WHERE crc = ?", [row_checksum(first, *parts), old])
         db.commit()
         before = list(db.iterdump())
     with pytest.raises(DataDirInvalid, match=r"unknown format: .* version that wrote it .* another data directory"):
@@ -565,115 +573,115 @@ def test_journal_without_a_version_counts_as_damaged(tmp_path: Path) -> None:
         pass
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         db.execute("PRAGMA user_version = 0")
-    with opened(tmp_path) as kept:
-        assert any("unknown format version 0" in text for text in kept.journal.damage)
+    with opened(tmp_path) as recorder:
+        assert any("unknown format version 0" in text for text in recorder.journal.damage)
 
 
 # --- damage -------------------------------------------------------------------------------------------------------
 
 
-def written(folder: Path, count: int = 20_000) -> bytes:
+def write_sample_journal(folder: Path, count: int = 20_000) -> bytes:
     """Write a journal with compacted jobs and log entries, and return its node id."""
-    home = Home()
-    with opened(folder) as kept:
+    primary = JournaledPrimary()
+    with opened(folder) as recorder:
         for number, entry in enumerate((put(1, count), put(count + 1, 50), put(count + 100, 50)), 1):
-            persist = home.decide(entry)
+            persist = primary.apply(entry)
             assert persist is not None
-            kept.append(persist)
-            kept.wait(number)
-        return kept.journal.node
+            recorder.append(persist)
+            recorder.wait(number)
+        return recorder.journal.node
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
-    node = written(tmp_path)
+    node = write_sample_journal(tmp_path)
     rng = random.Random(seed)
     file = tmp_path / DATABASE_FILE
     data = bytearray(file.read_bytes())
     data[rng.randrange(100, len(data))] ^= 1 << rng.randrange(8)
     file.write_bytes(data)
-    with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        found = kept.journal.contents.segments
-        if not kept.journal.damage:
-            assert kept.journal.node == node
-            assert len(rebuilt(kept.journal)) == 20_100
+    with opened(tmp_path, now_ms=NOW_MS + 10) as recorder:
+        found = recorder.journal.contents.segments
+        if not recorder.journal.damage:
+            assert recorder.journal.node == node
+            assert len(rebuilt(recorder.journal)) == 20_100
             return
-        assert kept.journal.node != node  # a new identity, so that the replicas on other nodes take precedence
-        assert all(it.is_replica and it.is_damaged and it.last_index == 0 for it in found)
+        assert recorder.journal.node != node  # a new identity, so that the replicas on other nodes take precedence
+        assert all(item.is_replica and item.is_damaged and item.last_index == 0 for item in found)
         assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE_FILE).exists()
 
 
 @pytest.mark.parametrize("gone", [True, False])
 def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool) -> None:
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         puts = [
             Put(Header(task), [(JobId(number), task.encode()) for number in range(first, first + 7_000)], NOW_MS)
             for task, first in (("a", 1), ("b", 10_001), ("c", 20_001))
         ]
-        persist = home.decide(*puts)
+        persist = primary.apply(*puts)
         assert persist is not None
-        kept.append(persist)
-        kept.wait(persist.ticket)
+        recorder.append(persist)
+        recorder.wait(persist.ticket)
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as db:
         assert db.execute("SELECT count(*) FROM headers").fetchone() == (3,)
         db.execute("DELETE FROM headers WHERE number = 1" if gone else "UPDATE headers SET crc = 0 WHERE number = 1")
         db.commit()
-    with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        assert "headers of 7000 jobs are missing" in kept.journal.damage
-        again = rebuilt(kept.journal)
-        infos = [info for job in again.ready if (info := again.info(job)) is not None]
-        assert Counter(it.task for it in infos) == {"a": 7_000, "c": 7_000}
-        assert all(it.params == it.task.encode() for it in infos)
+    with opened(tmp_path, now_ms=NOW_MS + 10) as recorder:
+        assert "headers of 7000 jobs are missing" in recorder.journal.damage
+        restored = rebuilt(recorder.journal)
+        infos = [info for job in restored.ready if (info := restored.info(job)) is not None]
+        assert Counter(item.task for item in infos) == {"a": 7_000, "c": 7_000}
+        assert all(item.params == item.task.encode() for item in infos)
 
 
 def test_empty_database_is_damaged_only_if_wal_has_data(tmp_path: Path) -> None:
     (tmp_path / DATABASE_FILE).touch()
-    with opened(tmp_path) as kept:
-        assert kept.journal.damage == []
-    killed(tmp_path, tmp_path / "left")
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.damage == []
+    copy_as_if_killed(tmp_path, tmp_path / "left")
     (tmp_path / "left" / DATABASE_FILE).write_bytes(b"")
-    with opened(tmp_path / "left", now_ms=NOW_MS + 10) as kept:
-        assert kept.journal.damage[0] == f"{DATABASE_FILE} is empty, but {DATABASE_FILE}-wal is not"
-        assert len(kept.journal.damage) == 2
+    with opened(tmp_path / "left", now_ms=NOW_MS + 10) as recorder:
+        assert recorder.journal.damage[0] == f"{DATABASE_FILE} is empty, but {DATABASE_FILE}-wal is not"
+        assert len(recorder.journal.damage) == 2
         assert (tmp_path / "left" / f"damaged-{NOW_MS + 10}" / f"{DATABASE_FILE}-wal").stat().st_size
 
 
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5, 0.9])
 def test_truncated_journal_is_quarantined(tmp_path: Path, share: float) -> None:
-    node = written(tmp_path)
+    node = write_sample_journal(tmp_path)
     file = tmp_path / DATABASE_FILE
     size = file.stat().st_size
     with file.open("r+b") as opened_file:
         opened_file.truncate(int(size * share))
-    with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        assert kept.journal.damage or share == 0.0
-        assert kept.journal.node != node
-    with opened(tmp_path) as kept:  # the replacement journal is intact
-        assert kept.journal.damage == []
+    with opened(tmp_path, now_ms=NOW_MS + 10) as recorder:
+        assert recorder.journal.damage or share == 0.0
+        assert recorder.journal.node != node
+    with opened(tmp_path) as recorder:  # the replacement journal is intact
+        assert recorder.journal.damage == []
 
 
-def killed(folder: Path, into: Path) -> None:
+def copy_as_if_killed(folder: Path, into: Path) -> None:
     """Copy the files of an open journal, which is what a killed process leaves behind."""
-    home = Home()
-    with opened(folder) as kept:
+    primary = JournaledPrimary()
+    with opened(folder) as recorder:
         for number in range(1, 31):
-            persist = home.decide(put(100 * number, 20))
+            persist = primary.apply(put(100 * number, 20))
             assert persist is not None
-            kept.append(persist)
-            kept.wait(number)
-        files_of(folder, into)
+            recorder.append(persist)
+            recorder.wait(number)
+        copy_files(folder, into)
 
 
 def test_torn_wal_tail_loses_only_the_last_write(tmp_path: Path) -> None:
-    killed(tmp_path, tmp_path / "left")
+    copy_as_if_killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     with wal.open("r+b") as file:
         file.truncate(wal.stat().st_size - 1_000)
     assert find_wal_damage(wal) == []
-    with opened(tmp_path / "left") as kept:
-        assert kept.journal.damage == []
-        assert len(rebuilt(kept.journal)) == 29 * 20
+    with opened(tmp_path / "left") as recorder:
+        assert recorder.journal.damage == []
+        assert len(rebuilt(recorder.journal)) == 29 * 20
 
 
 def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
@@ -685,7 +693,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
     return after[:32] + b"".join(pages)[32 : len(after)]
 
 
-def system_starts(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
+def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
     file = folder / "boot_id"
     file.write_text(f"{start}\n")
     monkeypatch.setattr("zhero.runtime.journal.journal.BOOT_ID", file)
@@ -698,32 +706,32 @@ def test_power_failure_loses_only_unsynced_commits(
 ) -> None:
     """At level "power" that is only the last commit; at level "process" it can be any commit since the start."""
     rng = random.Random(seed)
-    system_starts(monkeypatch, tmp_path, "first")
+    simulate_boot(monkeypatch, tmp_path, "first")
     folder, wal = tmp_path / "data", f"{DATABASE_FILE}-wal"
     folder.mkdir()
-    home = Home()
-    with opened(folder, level=level) as kept:
-        node = kept.journal.node
+    primary = JournaledPrimary()
+    with opened(folder, level=level) as recorder:
+        node = recorder.journal.node
         states = [(folder / wal).read_bytes()]  # after each commit
         for number in range(1, 13):
-            persist = home.decide(
+            persist = primary.apply(
                 *(put(10_000 * number + 1_000 * task, 700) for task in range(1 if number < 12 else 8))
             )
             assert persist is not None
-            kept.append(persist)
-            kept.wait(number)
+            recorder.append(persist)
+            recorder.wait(number)
             states.append((folder / wal).read_bytes())
-        left = files_of(folder, tmp_path / "left")
+        left = copy_files(folder, tmp_path / "left")
     synced = 11 if level == "power" else rng.randrange(12)
     (left / wal).write_bytes(torn(states[synced], states[-1], rng))
-    system_starts(monkeypatch, tmp_path, "second")
-    with opened(left, level=level) as kept:
-        assert (kept.journal.damage, kept.journal.node) == ([], node)
-        found = len(rebuilt(kept.journal)) if kept.journal.contents.segments else 0
+    simulate_boot(monkeypatch, tmp_path, "second")
+    with opened(left, level=level) as recorder:
+        assert (recorder.journal.damage, recorder.journal.node) == ([], node)
+        found = len(rebuilt(recorder.journal)) if recorder.journal.contents.segments else 0
         assert found in [700 * count for count in (*range(synced, 12), 19)]
 
 
-def break_middle(folder: Path) -> None:
+def damage_wal(folder: Path) -> None:
     """Zero one page in the middle of the WAL."""
     wal = folder / f"{DATABASE_FILE}-wal"
     data = wal.read_bytes()
@@ -732,16 +740,16 @@ def break_middle(folder: Path) -> None:
 
 
 def test_lost_wal_page_without_a_reboot_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    system_starts(monkeypatch, tmp_path, "first")
-    killed(tmp_path, tmp_path / "left")
-    break_middle(tmp_path / "left")
-    with opened(tmp_path / "left") as kept:
-        assert any("later transactions follow" in text for text in kept.journal.damage)
+    simulate_boot(monkeypatch, tmp_path, "first")
+    copy_as_if_killed(tmp_path, tmp_path / "left")
+    damage_wal(tmp_path / "left")
+    with opened(tmp_path / "left") as recorder:
+        assert any("later transactions follow" in text for text in recorder.journal.damage)
 
 
 @pytest.mark.parametrize("place", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
 def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, place: int) -> None:
-    killed(tmp_path, tmp_path / "left")
+    copy_as_if_killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     assert find_wal_damage(wal) == []
     data = bytearray(wal.read_bytes())
@@ -750,8 +758,8 @@ def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, place: int) -> N
     data[middle + place] ^= 4
     data[middle + page + 24 + 8] ^= 4  # also damage the salt of the next frame
     wal.write_bytes(data)
-    with opened(tmp_path / "left") as kept:
-        assert any("later transactions follow" in text for text in kept.journal.damage)
+    with opened(tmp_path / "left") as recorder:
+        assert any("later transactions follow" in text for text in recorder.journal.damage)
 
 
 # --- disk failures ----------------------------------------------------------------------------------------------------
@@ -761,12 +769,12 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
     """Return a connection class that raises the SQLite error `name` for statements that start with `query`."""
 
     class Failing(sqlite3.Connection):
-        def execute(self, sql: str, *given: Any) -> sqlite3.Cursor:
+        def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
             if sql.startswith(query) and is_bad():
                 error = sqlite3.OperationalError("something is wrong")
                 error.sqlite_errorname, error.sqlite_errorcode = name, getattr(sqlite3, name)
                 raise error
-            return super().execute(sql, *given)
+            return super().execute(sql, *args)
 
     return Failing
 
@@ -785,14 +793,14 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
 def test_disk_error_on_opening_leaves_journal_intact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, advice: str, query: str
 ) -> None:
-    node = written(tmp_path, 10)
+    node = write_sample_journal(tmp_path, 10)
     with monkeypatch.context() as patch:
         patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at(query, name)))
         with pytest.raises(DataDirInvalid, match=rf"{name}.*is unchanged: {advice}.* then start again"):
             Journal(tmp_path, "shop", "process", NOW_MS + 10)
-    with opened(tmp_path) as kept:
-        assert (kept.journal.damage, kept.journal.node) == ([], node)
-        assert len(rebuilt(kept.journal)) == 110
+    with opened(tmp_path) as recorder:
+        assert (recorder.journal.damage, recorder.journal.node) == ([], node)
+        assert len(rebuilt(recorder.journal)) == 110
 
 
 @pytest.mark.parametrize("query", ["PRAGMA journal_mode", "INSERT", "COMMIT"])
@@ -804,17 +812,17 @@ def test_creation_on_full_disk_succeeds_at_next_start(
         with pytest.raises(DataDirInvalid, match=r"can't open .*: free some disk space, then start again"):
             Journal(tmp_path, "shop", "process", NOW_MS)
     assert (tmp_path / DATABASE_FILE).exists()
-    with opened(tmp_path) as kept:
-        assert kept.journal.damage == []
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.damage == []
 
 
 def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(folder: Path, **given: object) -> None:
+    def full(folder: Path, **args: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     left = tmp_path / "left"
-    killed(tmp_path, left)
-    break_middle(left)
+    copy_as_if_killed(tmp_path, left)
+    damage_wal(left)
     before = {file.name: file.read_bytes() for file in left.iterdir()}
     for _ in range(2):
         with monkeypatch.context() as patch:
@@ -827,9 +835,9 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
                 Journal(left, "shop", "process", NOW_MS + 10)
         assert {file.name: file.read_bytes() for file in left.iterdir()} == before
     (left / DATABASE_FILE).rename(left / f"{DATABASE_FILE}.away")  # as if killed in `close_unchanged`
-    with opened(left, now_ms=NOW_MS + 20) as kept:
-        assert any("later transactions follow" in text for text in kept.journal.damage)
-        assert kept.journal.contents.segments
+    with opened(left, now_ms=NOW_MS + 20) as recorder:
+        assert any("later transactions follow" in text for text in recorder.journal.damage)
+        assert recorder.journal.contents.segments
         aside = left / f"damaged-{NOW_MS + 20}"
         assert {file.name: file.read_bytes() for file in aside.iterdir()} == before
 
@@ -839,16 +847,16 @@ def test_opening_on_full_disk_uses_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
     left, reserve = tmp_path / "left", tmp_path / "left" / "reserve"
-    killed(tmp_path, left)
+    copy_as_if_killed(tmp_path, left)
     assert DiskReserve(left).allocate()
     if is_damaged:
-        break_middle(left)
+        damage_wal(left)
     full = failing_at("INSERT", "SQLITE_FULL", reserve.exists)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=full))
-    with opened(left, now_ms=NOW_MS + 10) as kept:
-        assert bool(kept.journal.damage) is is_damaged
-        assert len(set(kept.journal.damage)) == len(kept.journal.damage)
-        assert kept.journal.contents.segments
+    with opened(left, now_ms=NOW_MS + 10) as recorder:
+        assert bool(recorder.journal.damage) is is_damaged
+        assert len(set(recorder.journal.damage)) == len(recorder.journal.damage)
+        assert recorder.journal.contents.segments
 
 
 def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
@@ -872,18 +880,19 @@ def test_directory_entries_of_new_journal_are_synced(tmp_path: Path, monkeypatch
     synced: list[tuple[int, list[str]]] = []
     fsync = os.fsync
 
-    def noted(descriptor: int) -> None:
+    def recording_fsync(descriptor: int) -> None:
         if os.path.isdir(f"/dev/fd/{descriptor}"):
             synced.append((os.fstat(descriptor).st_ino, sorted(os.listdir(descriptor))))
         fsync(descriptor)
 
-    monkeypatch.setattr(os, "fsync", noted)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
     DataDir(folder).close()
     assert (tmp_path.stat().st_ino, ["a"]) in synced
     assert (folder.parent.stat().st_ino, ["b"]) in synced
     with opened(folder):
         assert any(
-            place == folder.stat().st_ino and {DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= {*it} for place, it in synced
+            place == folder.stat().st_ino and {DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= {*item}
+            for place, item in synced
         )
 
 
@@ -894,15 +903,15 @@ def test_large_inserts_respect_the_sqlite_variable_limit(
     """Before SQLite 3.32, a statement could have at most 999 values."""
 
     class Older(sqlite3.Connection):
-        def __init__(self, *given: Any, **named: Any) -> None:
-            super().__init__(*given, **named)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
             self.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, values_max)
 
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Older))
-    with opened(tmp_path) as kept:
+    with opened(tmp_path) as recorder:
         rows = [(1, number, b"header", 0) for number in range(1_300)]
-        kept.journal._commit([("INSERT INTO headers VALUES (*)", rows)])
-        assert kept.journal._db.execute("SELECT * FROM headers ORDER BY number").fetchall() == rows
+        recorder.journal._commit([("INSERT INTO headers VALUES (*)", rows)])
+        assert recorder.journal._db.execute("SELECT * FROM headers ORDER BY number").fetchall() == rows
 
 
 def test_open_journal_has_no_memory_mapped_file(tmp_path: Path) -> None:
@@ -920,10 +929,10 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
     wait_for_room = Journal._wait_for_space
 
     def wait(journal: Journal) -> bool:
-        goes_on = wait_for_room(journal)
+        should_retry = wait_for_room(journal)
         if is_larger.is_set():
             journal._db.execute("PRAGMA max_page_count = 100000")
-        return goes_on
+        return should_retry
 
     monkeypatch.setattr(Journal, "_wait_for_space", wait)
     journal._db.execute("PRAGMA max_page_count = 30")
@@ -931,20 +940,20 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
 
 
 def test_full_disk_is_reported_and_writes_resume_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = Home()
-    with opened(tmp_path) as kept:
-        is_larger = on_a_small_disk(kept.journal, monkeypatch)
-        persist = home.decide(put(1, 20_000))
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
+        is_larger = on_a_small_disk(recorder.journal, monkeypatch)
+        persist = primary.apply(put(1, 20_000))
         assert persist is not None
-        kept.append(persist)
-        assert kept.is_faulty.wait(PATIENCE_S)
+        recorder.append(persist)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
         assert not (tmp_path / "reserve").exists()  # released so that running jobs can be recorded
         is_larger.set()
-        kept.wait(1)
-        assert kept.has_room.wait(PATIENCE_S)
-        assert kept.faults == [DiskFault.FULL]
-    with opened(tmp_path) as kept:
-        assert len(rebuilt(kept.journal)) == 20_000
+        recorder.wait(1)
+        assert recorder.has_space.wait(TIMEOUT_S)
+        assert recorder.faults == [DiskFault.FULL]
+    with opened(tmp_path) as recorder:
+        assert len(rebuilt(recorder.journal)) == 20_000
 
 
 @pytest.mark.parametrize(("error", "fault"), [(errno.EDQUOT, DiskFault.FULL), (errno.EIO, DiskFault.FAILED)])
@@ -963,49 +972,49 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
 
     monkeypatch.setattr(DiskReserve, "_write", bad)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         is_bad.set()
-        persist = home.decide(put(1, 10))
+        persist = primary.apply(put(1, 10))
         assert persist is not None
-        kept.append(persist)
-        assert kept.is_faulty.wait(PATIENCE_S)
+        recorder.append(persist)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
         is_bad.clear()
         if fault is DiskFault.FULL:
-            kept.wait(1)
-            assert kept.has_room.wait(PATIENCE_S)
-        assert kept.faults == [fault]
+            recorder.wait(1)
+            assert recorder.has_space.wait(TIMEOUT_S)
+        assert recorder.faults == [fault]
 
 
 def test_idle_journal_notices_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = Home()
-    looks = threading.Semaphore(0)
-    there_is_room = threading.Event()
+    primary = JournaledPrimary()
+    space_checks = threading.Semaphore(0)
+    has_free_space = threading.Event()
     keep_reserve = DiskReserve.allocate
 
     def keep(reserve: DiskReserve) -> bool:
-        looks.release()
-        return there_is_room.is_set() and keep_reserve(reserve)
+        space_checks.release()
+        return has_free_space.is_set() and keep_reserve(reserve)
 
-    with opened(tmp_path) as kept:
+    with opened(tmp_path) as recorder:
         monkeypatch.setattr(DiskReserve, "allocate", keep)
-        is_larger = on_a_small_disk(kept.journal, monkeypatch)
-        persist = home.decide(put(1, 20_000))
+        is_larger = on_a_small_disk(recorder.journal, monkeypatch)
+        persist = primary.apply(put(1, 20_000))
         assert persist is not None
-        kept.append(persist)
-        assert kept.is_faulty.wait(PATIENCE_S)
+        recorder.append(persist)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
         is_larger.set()
-        kept.wait(1)  # the write fits, although the reserve does not
-        assert looks.acquire(timeout=PATIENCE_S)
-        assert not kept.has_room.is_set()
-        there_is_room.set()
-        assert kept.has_room.wait(PATIENCE_S)
-        assert kept.faults == [DiskFault.FULL]
+        recorder.wait(1)  # the write fits, although the reserve does not
+        assert space_checks.acquire(timeout=TIMEOUT_S)
+        assert not recorder.has_space.is_set()
+        has_free_space.set()
+        assert recorder.has_space.wait(TIMEOUT_S)
+        assert recorder.faults == [DiskFault.FULL]
         assert (tmp_path / "reserve").exists()
 
 
 def failing(error: str) -> Callable[..., None]:
-    def execute(*given: object) -> None:
+    def execute(*args: object) -> None:
         raise sqlite3.OperationalError(error)
 
     return execute
@@ -1019,17 +1028,17 @@ def test_missing_sqlite3_error_suggests_a_fix(tmp_path: Path, monkeypatch: pytes
 
 
 def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = Home()
-    with opened(tmp_path) as kept:
-        monkeypatch.setattr(kept.journal, "_commit", failing("disk I/O error"))
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
+        monkeypatch.setattr(recorder.journal, "_commit", failing("disk I/O error"))
         for entry in (put(1, 10), put(20, 10)):
-            persist = home.decide(entry)
+            persist = primary.apply(entry)
             assert persist is not None
-            kept.append(persist)
-        assert kept.is_faulty.wait(PATIENCE_S)
-    assert kept.faults == [DiskFault.FAILED]
-    with opened(tmp_path) as kept:
-        assert kept.journal.contents.segments == []
+            recorder.append(persist)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
+    assert recorder.faults == [DiskFault.FAILED]
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.segments == []
 
 
 def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1038,15 +1047,15 @@ def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypa
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_IOERR_FSYNC", is_bad.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         is_bad.set()
-        persist = home.decide(put(1, 10))
+        persist = primary.apply(put(1, 10))
         assert persist is not None
-        kept.append(persist)
-        kept.wait(1)
-        assert kept.is_faulty.wait(PATIENCE_S)
-    assert kept.faults == [DiskFault.FAILED]
+        recorder.append(persist)
+        recorder.wait(1)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
+    assert recorder.faults == [DiskFault.FAILED]
 
 
 def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1055,30 +1064,30 @@ def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
     monkeypatch.setattr("zhero.runtime.journal.journal.LOOK_S", 0.01)
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         is_full.set()
         for first in (1, 20, 40):  # all writes succeed, because the WAL has space
-            persist = home.decide(put(first, 10))
+            persist = primary.apply(put(first, 10))
             assert persist is not None
-            kept.append(persist)
-            kept.wait(persist.ticket)
-        assert kept.is_faulty.wait(PATIENCE_S)
-        assert not kept.has_room.is_set()
+            recorder.append(persist)
+            recorder.wait(persist.ticket)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
+        assert not recorder.has_space.is_set()
         is_full.clear()
-        assert kept.has_room.wait(PATIENCE_S)
-        assert kept.faults == [DiskFault.FULL]
+        assert recorder.has_space.wait(TIMEOUT_S)
+        assert recorder.faults == [DiskFault.FULL]
 
 
 def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 50)
-    home = Home()
-    with opened(tmp_path) as kept:
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
         for number in range(1, 201):
-            persist = home.decide(put(100 * number, 10))
+            persist = primary.apply(put(100 * number, 10))
             assert persist is not None
-            kept.append(persist)
-            kept.wait(number)
+            recorder.append(persist)
+            recorder.wait(number)
         pages = (tmp_path / f"{DATABASE_FILE}-wal").stat().st_size // PAGE_BYTES
         assert 25 < pages < 100  # more than 200 were written
 
@@ -1087,9 +1096,9 @@ def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_durability_level_sets_the_sync_pragmas(tmp_path: Path, level: str, synchronous: int, fullfsync: int) -> None:
     """A test cannot cut the power, so this checks SQLite's settings instead."""
     journal = Journal(tmp_path, "shop", level, NOW_MS)
-    told = [journal._db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("synchronous", "fullfsync")]
+    pragmas = [journal._db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("synchronous", "fullfsync")]
     journal.close()
-    assert told == [synchronous, fullfsync]
+    assert pragmas == [synchronous, fullfsync]
 
 
 def test_queued_writes_share_a_commit_without_delay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1100,41 +1109,41 @@ def test_queued_writes_share_a_commit_without_delay(tmp_path: Path, monkeypatch:
     def slow(journal: Journal, ops: list[Op]) -> None:
         commits.append(sum(len(rows) for sql, rows in ops if sql.startswith("INSERT INTO log")))
         is_writing.release()
-        assert may_write.acquire(timeout=PATIENCE_S)
+        assert may_write.acquire(timeout=TIMEOUT_S)
         commit(journal, ops)
 
     monkeypatch.setattr(Journal, "_commit", slow)
-    home = Home()
-    with opened(tmp_path) as kept:
-        for number, lot in enumerate((1, 5, 1)):
-            for _ in range(lot):
-                persist = home.decide(put(next(firsts), 5))
+    primary = JournaledPrimary()
+    with opened(tmp_path) as recorder:
+        for number, batch_size in enumerate((1, 5, 1)):
+            for _ in range(batch_size):
+                persist = primary.apply(put(next(firsts), 5))
                 assert persist is not None
-                kept.append(persist)
+                recorder.append(persist)
             if number:  # this batch arrived while the previous one was being written
                 may_write.release()
-            assert is_writing.acquire(timeout=PATIENCE_S)
+            assert is_writing.acquire(timeout=TIMEOUT_S)
         may_write.release()
-        kept.wait(7)
+        recorder.wait(7)
     assert commits == [1, 5, 1]
 
 
 def test_small_write_is_appended_without_compaction(tmp_path: Path) -> None:
-    home = Home()
-    persist = home.decide(put(1, 5))
+    primary = JournaledPrimary()
+    persist = primary.apply(put(1, 5))
     assert persist is not None
     assert [type(step) for step in persist.ops] == [CreateSegment, AppendToSegment]
 
 
 def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "COMPACT_AFTER_COUNT", 1)
-    persist = Home().decide(
-        put(1, 2), Assigned([JobId(1)], LIFE, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])
+    persist = JournaledPrimary().apply(
+        put(1, 2), Assigned([JobId(1)], INCARNATION, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])
     )
     assert persist is not None
-    with opened(tmp_path) as kept:
-        kept.append(persist)
-        kept.wait(1)
-    with opened(tmp_path) as kept:
-        assert kept.journal.contents.segments[0].entries == []
-        assert rebuilt(kept.journal).limiter_states == {("send_email()", b""): NOW_MS + 9_000}
+    with opened(tmp_path) as recorder:
+        recorder.append(persist)
+        recorder.wait(1)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.segments[0].entries == []
+        assert rebuilt(recorder.journal).limiter_states == {("send_email()", b""): NOW_MS + 9_000}

@@ -19,19 +19,19 @@ from zhero.runtime.journal.leftovers import (
     remove_journal,
 )
 
-from ...journals import A, B, slice_of, writes_of
+from ...journals import A, B, shard_with_jobs, writes_of
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
-def written(folder: Path, writes: list[Persist]) -> Journal:
+def write_journal(folder: Path, writes: list[Persist]) -> Journal:
     """Write the operations to a new journal, and return it still open."""
     folder.mkdir(exist_ok=True, parents=True)
     journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
     journal.start(lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, why: None, lambda: None)
     for persist in writes:
         journal.append(persist)
-    assert is_written.wait(PATIENCE_S)
+    assert is_written.wait(TIMEOUT_S)
     return journal
 
 
@@ -50,15 +50,15 @@ def files(folder: Path) -> dict[str, bytes]:
 def test_summary_counts_own_jobs_and_replicas(
     tmp_path: Path, own: int, copied: int, found: JournalSummary, is_needed: tuple[bool, bool]
 ) -> None:
-    writes = writes_of(A, slice_of(A, 1, own), slice_of(B, 10, copied))
-    written(tmp_path, writes).close()
+    writes = writes_of(A, shard_with_jobs(A, 1, own), shard_with_jobs(B, 10, copied))
+    write_journal(tmp_path, writes).close()
     assert inspect_journal(tmp_path) == found
     assert (found.is_needed([]), found.is_needed([B.node])) == is_needed
 
 
 def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> None:
-    writes = writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2))
-    journal = written(tmp_path / "held", writes)
+    writes = writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2))
+    journal = write_journal(tmp_path / "held", writes)
     killed = tmp_path / "killed"
     shutil.copytree(tmp_path / "held", killed)
     journal.close()
@@ -73,29 +73,29 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
 
 def test_removed_journal_leaves_a_usable_slot(tmp_path: Path) -> None:
     root = tmp_path / "shop"
-    held = DataDir(root / "0")
-    written(held.folder, writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2))).close()
-    held.close()
+    locked = DataDir(root / "0")
+    write_journal(locked.folder, writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2))).close()
+    locked.close()
     assert list(unlocked_slots(root)) == [root / "0"]
     remove_journal(root / "0")
-    assert {it.name for it in (root / "0").iterdir()} == {"lock", "place", "reserve"}
+    assert {path.name for path in (root / "0").iterdir()} == {"lock", "place", "reserve"}
     assert list(unlocked_slots(root)) == []
-    held = DataDir(root / "0")
-    again = Journal(held.folder, "shop", "process", 1)
-    assert (again.contents.segments, again.damage) == ([], [])
-    again.close()
-    held.close()
+    locked = DataDir(root / "0")
+    reopened = Journal(locked.folder, "shop", "process", 1)
+    assert (reopened.contents.segments, reopened.damage) == ([], [])
+    reopened.close()
+    locked.close()
 
 
 def test_interrupted_removal_leaves_no_journal(tmp_path: Path) -> None:
-    journal = written(tmp_path / "held", writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2)))
+    journal = write_journal(tmp_path / "held", writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2)))
     killed = tmp_path / "killed"
     shutil.copytree(tmp_path / "held", killed)
     journal.close()
     (killed / DATABASE_FILE).rename(killed / DELETED_DATABASE_FILE)
-    again = Journal(killed, "shop", "process", 1)
-    assert (again.contents.segments, again.damage) == ([], [])
-    again.close()
+    reopened = Journal(killed, "shop", "process", 1)
+    assert (reopened.contents.segments, reopened.damage) == ([], [])
+    reopened.close()
     assert not (killed / DELETED_DATABASE_FILE).exists()
 
 

@@ -21,11 +21,11 @@ from zhero.runtime.network.heart import HeartbeatConfig, HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 LOGGER = logging.getLogger("zhero.test")
 
 
-class Lines(logging.Handler):
+class LogRecorder(logging.Handler):
     """A log handler that stores messages, and sets an event at the first one."""
 
     def __init__(self) -> None:
@@ -40,45 +40,47 @@ class Lines(logging.Handler):
 
 @pytest.fixture
 def lines() -> object:
-    handler = Lines()
+    handler = LogRecorder()
     LOGGER.addHandler(handler)
     yield handler
     LOGGER.removeHandler(handler)
 
 
-def block_until_noticed(lines: Lines) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+def block_until_noticed(lines: LogRecorder) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
     while not lines.first.is_set() and time.monotonic() < deadline:
         time.sleep(0.01)
 
 
-@pytest.mark.parametrize(("who", "named"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
-def test_blocked_loop_is_logged_with_job_and_on_resume(lines: Lines, who: str | None, named: str) -> None:
+@pytest.mark.parametrize(("running", "expected_text"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
+def test_blocked_loop_is_logged_with_job_and_on_resume(
+    lines: LogRecorder, running: str | None, expected_text: str
+) -> None:
     async def scenario() -> None:
-        heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: who, warn_ms=300)
-        heart.start()
+        thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: running, warn_ms=300)
+        thread.start()
         try:
             block_until_noticed(lines)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while len(lines.lines) < 2:
                     await asyncio.sleep(0.01)
         finally:
-            heart.stop()
+            thread.stop()
 
     asyncio.run(scenario())
-    assert named in lines.lines[0]
+    assert expected_text in lines.lines[0]
     assert "event loop resumed" in lines.lines[1]
     assert len(lines.lines) == 2
 
 
-def test_responsive_loop_logs_nothing(lines: Lines) -> None:
+def test_responsive_loop_logs_nothing(lines: LogRecorder) -> None:
     async def scenario() -> None:
-        looked = asyncio.Event()
-        heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
-        heart.start()
-        asyncio.get_running_loop().call_later(0.6, looked.set)  # the thread has checked once by then
-        await looked.wait()
-        heart.stop()
+        checked = asyncio.Event()
+        thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
+        thread.start()
+        asyncio.get_running_loop().call_later(0.6, checked.set)  # the thread has checked once by then
+        await checked.wait()
+        thread.stop()
 
     asyncio.run(scenario())
     assert lines.lines == []
@@ -87,28 +89,28 @@ def test_responsive_loop_logs_nothing(lines: Lines) -> None:
 def test_repeated_start_and_stop_leaks_no_thread() -> None:
     async def scenario() -> None:
         for _ in range(200):
-            heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None)
-            heart.start()
-            heart.stop()
+            thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None)
+            thread.start()
+            thread.stop()
 
     asyncio.run(scenario())
-    assert not [it for it in threading.enumerate() if it.name == "zhero-heart"]
+    assert not [other_thread for other_thread in threading.enumerate() if other_thread.name == "zhero-heart"]
 
 
 # --- heartbeats -------------------------------------------------------------------------------------------------------
 
 TAG = wire.cluster_tag("heartbeat-test")
 ME = Incarnation(NodeId(bytes(16)), 1, 0)
-BEAT = Heartbeat(number=0, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=0)
+HEARTBEAT = Heartbeat(number=0, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=0)
 
 
-class Ear(threading.Thread):
+class Subscriber(threading.Thread):
     """A subscriber with its own thread, so that it receives heartbeats while the loop is blocked."""
 
     def __init__(self, context: ZmqContext, endpoint: str) -> None:
         super().__init__(name="ear", daemon=True)
-        self.beats: list[Heartbeat] = []
-        self.moments: list[float] = []
+        self.heartbeats: list[Heartbeat] = []
+        self.arrival_times: list[float] = []
         self.closed = threading.Event()
         self._socket = context.socket(zmq.SUB)
         self._socket.setsockopt(zmq.SUBSCRIBE, b"")
@@ -121,38 +123,38 @@ class Ear(threading.Thread):
                 data = self._socket.recv()
             except zmq.Again:
                 continue
-            self.moments.append(time.monotonic())
-            (beat,) = wire.decode(data, TAG).messages
-            assert isinstance(beat, Heartbeat)
-            self.beats.append(beat)
+            self.arrival_times.append(time.monotonic())
+            (heartbeat,) = wire.decode(data, TAG).messages
+            assert isinstance(heartbeat, Heartbeat)
+            self.heartbeats.append(heartbeat)
         self._socket.close(0)
 
     def wait_for(self, condition: Callable[[list[Heartbeat]], bool]) -> None:
         """Block the calling thread until the received heartbeats meet the condition, or fail after a timeout."""
-        deadline = time.monotonic() + PATIENCE_S
-        while not condition(self.beats):
-            assert time.monotonic() < deadline, self.beats[-3:]
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition(self.heartbeats):
+            assert time.monotonic() < deadline, self.heartbeats[-3:]
             time.sleep(0.005)
 
 
 @contextmanager
-def beating(
-    *, stuck_after_ms: int = 60_000, marked: Callable[[], None] = lambda: None
-) -> Iterator[tuple[HeartbeatThread, Ear]]:
+def publishing(
+    *, stuck_after_ms: int = 60_000, on_mark: Callable[[], None] = lambda: None
+) -> Iterator[tuple[HeartbeatThread, Subscriber]]:
     """Provide a running heartbeat thread and a subscriber, and stop both afterwards."""
     context = new_context()
     publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
-    ear = Ear(context, publisher.endpoint)
-    ear.start()
-    pulse = HeartbeatConfig(publisher, marked, stuck_after_ms)
-    heart = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: "job 7 (spin)", config=pulse)
-    heart.start()
+    subscriber = Subscriber(context, publisher.endpoint)
+    subscriber.start()
+    config = HeartbeatConfig(publisher, on_mark, stuck_after_ms)
+    thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: "job 7 (spin)", config=config)
+    thread.start()
     try:
-        yield heart, ear
+        yield thread, subscriber
     finally:
-        heart.stop()
-        ear.closed.set()
-        ear.join()
+        thread.stop()
+        subscriber.closed.set()
+        subscriber.join()
         context.term()
 
 
@@ -172,18 +174,18 @@ def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
     block: Callable[[Callable[[], bool]], None],
 ) -> None:
     async def scenario() -> None:
-        with beating() as (heart, ear):
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 50, is_urgent=False)
-            async with asyncio.timeout(PATIENCE_S):
-                while not ear.beats:
+        with publishing() as (thread, subscriber):
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 50, is_urgent=False)
+            async with asyncio.timeout(TIMEOUT_S):
+                while not subscriber.heartbeats:
                     await asyncio.sleep(0.01)
-            deadline = time.monotonic() + PATIENCE_S
-            block(lambda: ear.beats[-1].age_ms > 1_000 or time.monotonic() > deadline)
-            ages = [beat.age_ms for beat in ear.beats]
+            deadline = time.monotonic() + TIMEOUT_S
+            block(lambda: subscriber.heartbeats[-1].age_ms > 1_000 or time.monotonic() > deadline)
+            ages = [heartbeat.age_ms for heartbeat in subscriber.heartbeats]
             assert max(ages) > 1_000
             assert ages[-10:] == sorted(ages[-10:])
-            async with asyncio.timeout(PATIENCE_S):
-                while ear.beats[-1].age_ms > 500:
+            async with asyncio.timeout(TIMEOUT_S):
+                while subscriber.heartbeats[-1].age_ms > 500:
                     await asyncio.sleep(0.01)
 
     asyncio.run(scenario())
@@ -191,11 +193,13 @@ def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
 
 def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
     async def scenario() -> None:
-        with beating() as (heart, ear):
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=False)
-            ear.wait_for(lambda beats: len(beats) >= 20)
-            first = ear.beats[0]
-            assert [beat.number for beat in ear.beats] == list(range(first.number, first.number + len(ear.beats)))
+        with publishing() as (thread, subscriber):
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=False)
+            subscriber.wait_for(lambda heartbeats: len(heartbeats) >= 20)
+            first = subscriber.heartbeats[0]
+            assert [heartbeat.number for heartbeat in subscriber.heartbeats] == list(
+                range(first.number, first.number + len(subscriber.heartbeats))
+            )
             assert (first.join_number, first.view_hash, first.tasks_hash, first.slots, first.busy) == (1, 2, 3, 4, 5)
 
     asyncio.run(scenario())
@@ -203,78 +207,78 @@ def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
 
 def test_nothing_is_published_before_first_snapshot() -> None:
     async def scenario() -> None:
-        with beating() as (heart, ear):
+        with publishing() as (thread, subscriber):
             await asyncio.sleep(0.2)
-            assert ear.beats == []
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
-            ear.wait_for(lambda beats: bool(beats))
+            assert subscriber.heartbeats == []
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=True)
+            subscriber.wait_for(lambda heartbeats: bool(heartbeats))
 
     asyncio.run(scenario())
 
 
 def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
     async def scenario() -> None:
-        with beating() as (heart, ear):
+        with publishing() as (thread, subscriber):
 
-            def told(view: int) -> Callable[[list[Heartbeat]], bool]:
-                return lambda beats: bool(beats) and beats[-1].view_hash == view
+            def has_view(view: int) -> Callable[[list[Heartbeat]], bool]:
+                return lambda heartbeats: bool(heartbeats) and heartbeats[-1].view_hash == view
 
-            deadline = time.monotonic() + PATIENCE_S
-            while not ear.beats:  # until it has subscribed
+            deadline = time.monotonic() + TIMEOUT_S
+            while not subscriber.heartbeats:  # until it has subscribed
                 assert time.monotonic() < deadline
-                heart.set_snapshot(Frame(ME, None, [BEAT]), 60_000, is_urgent=True)
+                thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 60_000, is_urgent=True)
                 time.sleep(0.01)
-            begun, before = time.monotonic(), len(ear.beats)
+            begun, before = time.monotonic(), len(subscriber.heartbeats)
             for view in range(100, 1_000):
-                heart.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, view, 0, 0, 0, 0)]), 60_000, is_urgent=True)
+                thread.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, view, 0, 0, 0, 0)]), 60_000, is_urgent=True)
                 time.sleep(0.0005)
-            ear.wait_for(told(999))
+            subscriber.wait_for(has_view(999))
             windows = (time.monotonic() - begun) / 0.05
-            assert len(ear.beats) - before <= windows + 2
+            assert len(subscriber.heartbeats) - before <= windows + 2
 
     asyncio.run(scenario())
 
 
-def test_heartbeats_stop_while_loop_is_stuck(lines: Lines) -> None:
+def test_heartbeats_stop_while_loop_is_stuck(lines: LogRecorder) -> None:
     async def scenario() -> None:
-        with beating(stuck_after_ms=300) as (heart, ear):
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
-            ear.wait_for(lambda beats: bool(beats) and beats[-1].age_ms > 100)
-            deadline = time.monotonic() + PATIENCE_S
-            while not any("heartbeats stopped" in told for told in lines.lines):
+        with publishing(stuck_after_ms=300) as (thread, subscriber):
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=True)
+            subscriber.wait_for(lambda heartbeats: bool(heartbeats) and heartbeats[-1].age_ms > 100)
+            deadline = time.monotonic() + TIMEOUT_S
+            while not any("heartbeats stopped" in line for line in lines.lines):
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
             time.sleep(0.1)  # let heartbeats in transit arrive
-            silent = len(ear.beats)
+            silent = len(subscriber.heartbeats)
             time.sleep(0.5)
-            assert len(ear.beats) == silent
-            assert max(beat.age_ms for beat in ear.beats) <= 300
-            number = ear.beats[-1].number
-            async with asyncio.timeout(PATIENCE_S):
-                while len(ear.beats) == silent:
+            assert len(subscriber.heartbeats) == silent
+            assert max(heartbeat.age_ms for heartbeat in subscriber.heartbeats) <= 300
+            number = subscriber.heartbeats[-1].number
+            async with asyncio.timeout(TIMEOUT_S):
+                while len(subscriber.heartbeats) == silent:
                     await asyncio.sleep(0.01)
-            assert ear.beats[-1].number >= number + 1
+            assert subscriber.heartbeats[-1].number >= number + 1
 
     asyncio.run(scenario())
 
 
 def test_mark_timer_calls_on_mark() -> None:
     async def scenario() -> None:
-        marked = asyncio.Event()
-        with beating(marked=marked.set):
-            async with asyncio.timeout(PATIENCE_S):
-                await marked.wait()
+        on_mark = asyncio.Event()
+        with publishing(marked=on_mark.set):
+            async with asyncio.timeout(TIMEOUT_S):
+                await on_mark.wait()
 
     asyncio.run(scenario())
 
 
-def test_unencodable_snapshot_does_not_end_the_thread(lines: Lines) -> None:
+def test_unencodable_snapshot_does_not_end_the_thread(lines: LogRecorder) -> None:
     async def scenario() -> None:
-        with beating() as (heart, ear):
-            heart.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, is_urgent=True)
-            assert lines.first.wait(PATIENCE_S)
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 20, is_urgent=True)
-            ear.wait_for(lambda beats: bool(beats))
+        with publishing() as (thread, subscriber):
+            thread.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, is_urgent=True)
+            assert lines.first.wait(TIMEOUT_S)
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=True)
+            subscriber.wait_for(lambda heartbeats: bool(heartbeats))
 
     asyncio.run(scenario())
 
@@ -285,18 +289,18 @@ def test_repeated_publishing_threads_leak_no_descriptors() -> None:
         before = 0
         for number in range(200):
             publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
-            heart = HeartbeatThread(
+            thread = HeartbeatThread(
                 asyncio.get_running_loop(), LOGGER, lambda: None, config=HeartbeatConfig(publisher, lambda: None)
             )
-            heart.start()
-            heart.set_snapshot(Frame(ME, None, [BEAT]), 500, is_urgent=True)
-            heart.stop()
+            thread.start()
+            thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 500, is_urgent=True)
+            thread.stop()
             if number == 4:
                 before = len(os.listdir("/proc/self/fd"))
         context.term()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(os.listdir("/proc/self/fd")) > before:
                 await asyncio.sleep(0.01)
 
     asyncio.run(scenario())
-    assert not [it for it in threading.enumerate() if it.name == "zhero-heart"]
+    assert not [other_thread for other_thread in threading.enumerate() if other_thread.name == "zhero-heart"]

@@ -16,7 +16,7 @@ from zhero.runtime.network.inflow import Inflow
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux", reason="only Linux reports the bytes that a connection received"
 )
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 LARGE = bytes(4_000)
 
 
@@ -30,10 +30,10 @@ class Pair:
             self.near, _ = listening.accept()
         self.near.setblocking(False)
 
-    def say(self, data: bytes) -> None:
+    def send(self, data: bytes) -> None:
         """Send data, and wait until the node's end has received it."""
         self.far.sendall(data)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while data:
             assert time.monotonic() < deadline
             try:
@@ -42,7 +42,7 @@ class Pair:
                 time.sleep(0.001)
 
     @property
-    def is_cut(self) -> bool:
+    def is_closed(self) -> bool:
         try:
             return self.near.recv(1) == b""
         except BlockingIOError:
@@ -55,92 +55,92 @@ def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     monkeypatch.setattr(inflow, "UNFINISHED_MAX_BYTES", 10_000)
     monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 30_000)
     monkeypatch.setattr(inflow, "PENDING_MAX_BYTES", 50_000)
-    made = Pair()
-    yield made
-    made.near.close()
-    made.far.close()
+    connection = Pair()
+    yield connection
+    connection.near.close()
+    connection.far.close()
 
 
-def looks(it: Inflow, pair: Pair, count: int, *, read: bool = False, emptied: bool = True) -> list[str]:
+def send_and_check(tracker: Inflow, pair: Pair, count: int, *, read: bool = False, emptied: bool = True) -> list[str]:
     """Send `count` large blocks and enforce the limits after each. Return the disconnected addresses."""
     cut: list[str] = []
     for _ in range(count):
-        pair.say(LARGE)
+        pair.send(LARGE)
         if read:
-            it.record_message(pair.near.fileno())
-        it.drain_count += emptied
-        cut += it.enforce_limits(pair.port)
+            tracker.record_message(pair.near.fileno())
+        tracker.drain_count += emptied
+        cut += tracker.enforce_limits(pair.port)
     return cut
 
 
 def test_unfinished_message_closes_connection(pair: Pair) -> None:
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 2) == []
-    assert it.has_suspicious
-    assert looks(it, pair, 1) == ["127.0.0.1"]
-    assert pair.is_cut
-    assert not it.has_suspicious
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 2) == []
+    assert tracker.has_suspicious
+    assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
+    assert pair.is_closed
+    assert not tracker.has_suspicious
 
 
 def test_complete_messages_have_no_total_limit(pair: Pair) -> None:
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 30, read=True) == []
-    assert not pair.is_cut
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 30, read=True) == []
+    assert not pair.is_closed
 
 
 def test_data_waiting_for_busy_loop_has_higher_limit(pair: Pair) -> None:
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 12, emptied=False) == []
-    assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 12, emptied=False) == []
+    assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
 def test_unfinished_message_is_detected_while_socket_never_drains(pair: Pair) -> None:
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 2, emptied=False) == []
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 2, emptied=False) == []
     for _ in range(3):
-        it.record_message(-1)  # from another connection
-    assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
+        tracker.record_message(-1)  # from another connection
+    assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
 def test_total_limit_closes_connection_below_individual_limit(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
     monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 6_000)
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 1) == []
-    assert looks(it, pair, 1) == ["127.0.0.1"]
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 1) == []
+    assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
 def test_marked_connection_is_closed_by_next_check(pair: Pair) -> None:
-    it = Inflow()
-    it.add_connection(pair.near.fileno())
-    it.mark_for_disconnect(pair.near.fileno())
-    assert it.enforce_limits(pair.port) == ["127.0.0.1"]
-    assert it.enforce_limits(pair.port) == []
+    tracker = Inflow()
+    tracker.add_connection(pair.near.fileno())
+    tracker.mark_for_disconnect(pair.near.fileno())
+    assert tracker.enforce_limits(pair.port) == ["127.0.0.1"]
+    assert tracker.enforce_limits(pair.port) == []
 
 
 def test_subscriber_is_closed_at_total_byte_limit(pair: Pair) -> None:
-    it = Inflow(max_bytes=6_000)
-    it.add_connection(pair.near.fileno())
-    assert looks(it, pair, 1) == []
-    assert looks(it, pair, 1) == ["127.0.0.1"]
+    tracker = Inflow(max_bytes=6_000)
+    tracker.add_connection(pair.near.fileno())
+    assert send_and_check(tracker, pair, 1) == []
+    assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
 def test_descriptor_reused_for_another_file_is_left_alone(pair: Pair) -> None:
-    it = Inflow(max_bytes=1)
-    other, ours = Pair(), Inflow(max_bytes=1)
+    tracker = Inflow(max_bytes=1)
+    other, same_port_tracker = Pair(), Inflow(max_bytes=1)
     end, beginning = os.pipe()
     try:
         for descriptor in (end, beginning, other.near.fileno(), 99_999):
-            it.add_connection(descriptor)
-        other.say(LARGE)
-        assert it.enforce_limits(pair.port) == []  # that connection is on another port
-        assert not other.is_cut
-        ours.add_connection(other.near.fileno())
-        assert ours.enforce_limits(other.port) == ["127.0.0.1"]
+            tracker.add_connection(descriptor)
+        other.send(LARGE)
+        assert tracker.enforce_limits(pair.port) == []  # that connection is on another port
+        assert not other.is_closed
+        same_port_tracker.add_connection(other.near.fileno())
+        assert same_port_tracker.enforce_limits(other.port) == ["127.0.0.1"]
     finally:
         os.close(end)
         os.close(beginning)

@@ -28,18 +28,18 @@ from zhero.runtime.network import network as module
 from zhero.runtime.network.gate import Gate
 from zhero.runtime.network.network import Network, NetworkConfig
 
-PATIENCE_S = 15.0
+TIMEOUT_S = 15.0
 LOGGER = logging.getLogger("zhero.test")
 
 
-class Heard:
+class RecordingHandler:
     """A network handler that records what it receives."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
         self.lost: list[Incarnation] = []
         self.probes: list[tuple[Incarnation, ProbeResult]] = []
-        self.looks: list[list[str]] = []
+        self.seed_updates: list[list[str]] = []
 
     def receive(self, frame: Frame, more: bool) -> None:
         self.frames.append(frame)
@@ -51,7 +51,7 @@ class Heard:
         self.probes.append((incarnation, result))
 
     def seeds(self, endpoints: list[str]) -> None:
-        self.looks.append(endpoints)
+        self.seed_updates.append(endpoints)
 
     def rejected(self, endpoint: str, reason: str) -> None:
         pass
@@ -60,39 +60,39 @@ class Heard:
         return set()
 
 
-class Side:
+class OpenNetwork:
     """An open network with its handler, its member details and its initial seeds."""
 
-    def __init__(self, network: Network, heard: Heard, me: MemberInfo, seeds: list[str]) -> None:
-        self.network, self.heard, self.me, self.seeds = network, heard, me, seeds
+    def __init__(self, network: Network, handler: RecordingHandler, info: MemberInfo, seeds: list[str]) -> None:
+        self.network, self.handler, self.info, self.seeds = network, handler, info, seeds
 
     def ping(self, to: Incarnation | None, ref: int = 1) -> Frame:
-        return Frame(self.me.incarnation, to, [Ping(ref)])
+        return Frame(self.info.incarnation, to, [Ping(ref)])
 
 
-def answer_at(gate: Gate, ended: threading.Event) -> None:
+def run_gate(gate: Gate, ended: threading.Event) -> None:
     while not ended.is_set():
         gate.wait(0.02)
 
 
 @asynccontextmanager
-async def side(number: int, **given: Any) -> AsyncIterator[Side]:
-    life = Incarnation(NodeId(number.to_bytes(16)), number, 0)
-    site = NetworkConfig(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
-    heard = Heard()
-    network = Network(replace(site, **given), life, heard, LOGGER, Random(number))
+async def open_network(number: int, **overrides: Any) -> AsyncIterator[OpenNetwork]:
+    incarnation = Incarnation(NodeId(number.to_bytes(16)), number, 0)
+    config = NetworkConfig(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
+    handler = RecordingHandler()
+    network = Network(replace(config, **overrides), incarnation, handler, LOGGER, Random(number))
     async with AsyncExitStack() as stack:
-        me, seeds = await network.open(stack)
+        info, seeds = await network.open(stack)
         network.listen()
         ended = threading.Event()
-        door = threading.Thread(target=answer_at, args=[network.gate, ended], name="zhero-gate")
-        door.start()
+        gate_thread = threading.Thread(target=run_gate, args=[network.gate, ended], name="zhero-gate")
+        gate_thread.start()
         try:
-            yield Side(network, heard, me, seeds)
+            yield OpenNetwork(network, handler, info, seeds)
         finally:
             network.leave()
             ended.set()
-            door.join()
+            gate_thread.join()
 
 
 def test_runtime_dir_is_optional_only_with_seeds_and_secret() -> None:
@@ -100,11 +100,11 @@ def test_runtime_dir_is_optional_only_with_seeds_and_secret() -> None:
 
     async def main() -> None:
         nowhere, secret = Path("/proc/none/zhero"), Secret(("a passphrase for all",))
-        async with side(1, cluster=Cluster("network-test", ("tcp://127.0.0.1:9",), nowhere, secret)) as one:
+        async with open_network(1, cluster=Cluster("network-test", ("tcp://127.0.0.1:9",), nowhere, secret)) as one:
             assert one.seeds == ["tcp://127.0.0.1:9"]
-        for join, kept in ((("tcp://127.0.0.1:9",), None), ((), secret)):
+        for join, given_secret in ((("tcp://127.0.0.1:9",), None), ((), secret)):
             with pytest.raises(RuntimeDirInvalid, match="ZHERO_RUNTIME_DIR"):
-                async with side(1, cluster=Cluster("network-test", join, nowhere, kept)):
+                async with open_network(1, cluster=Cluster("network-test", join, nowhere, given_secret)):
                     pass
 
     asyncio.run(main())
@@ -125,18 +125,18 @@ def free_port() -> int:
 def test_shared_port_passes_to_another_local_node() -> None:
     async def main() -> None:
         known = f"tcp://127.0.0.1:{free_port()}"
-        async with side(9) as stranger, AsyncExitStack() as first:
-            one = await first.enter_async_context(side(1, bind=known))
-            async with side(2, bind=known) as two, side(3, bind=known) as three:
-                assert one.me.endpoint == known
-                assert len({it.me.endpoint for it in (one, two, three)}) == 3
+        async with open_network(9) as outsider, AsyncExitStack() as first:
+            one = await first.enter_async_context(open_network(1, bind=known))
+            async with open_network(2, bind=known) as two, open_network(3, bind=known) as three:
+                assert one.info.endpoint == known
+                assert len({other.info.endpoint for other in (one, two, three)}) == 3
                 await first.aclose()
-                async with asyncio.timeout(PATIENCE_S):
-                    while not [it for it in (two, three) if it.heard.frames]:
-                        stranger.network.execute(SendToEndpoint(known, stranger.ping(None)))
+                async with asyncio.timeout(TIMEOUT_S):
+                    while not [other for other in (two, three) if other.handler.frames]:
+                        outsider.network.execute(SendToEndpoint(known, outsider.ping(None)))
                         await asyncio.sleep(0.1)
-                async with side(4, bind=known) as four:  # the new holder has registered the port
-                    assert four.me.endpoint != known
+                async with open_network(4, bind=known) as four:  # the new holder has registered the port
+                    assert four.info.endpoint != known
 
     asyncio.run(main())
 
@@ -144,12 +144,12 @@ def test_shared_port_passes_to_another_local_node() -> None:
 def test_port_is_not_shared_if_foreign_or_advertised() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(BindFailed):
-            async with side(1, bind=f"tcp://127.0.0.1:{taken.getsockname()[1]}"):
+            async with open_network(1, bind=f"tcp://127.0.0.1:{taken.getsockname()[1]}"):
                 pass
         known = f"tcp://127.0.0.1:{free_port()}"
-        async with side(1, bind=known):
+        async with open_network(1, bind=known):
             with pytest.raises(BindFailed):
-                async with side(2, bind=known, advertise="tcp://127.0.0.1:7040"):
+                async with open_network(2, bind=known, advertise="tcp://127.0.0.1:7040"):
                     pass
 
     asyncio.run(main())
@@ -157,16 +157,16 @@ def test_port_is_not_shared_if_foreign_or_advertised() -> None:
 
 async def until(condition: Callable[[], Any]) -> None:
     """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.01)
 
 
-def name_server(known: dict[str, str], asked: list[str]) -> Any:
+def name_server(known: dict[str, str], lookups: list[str]) -> Any:
     """Return a fake `getaddrinfo` that resolves only the given names, and records each request."""
 
     async def getaddrinfo(host: str, port: int, **options: object) -> list[object]:
-        asked.append(host)
+        lookups.append(host)
         if host not in known:
             raise socket.gaierror(socket.EAI_NONAME, "no such name")
         return [(0, 0, 0, "", (known[host], port))]
@@ -177,22 +177,22 @@ def name_server(known: dict[str, str], asked: list[str]) -> Any:
 def named(member: MemberInfo, name: str) -> MemberInfo:
     """Return the member with a host name in its advertised endpoints."""
     _, port = parse_endpoint(member.endpoint) or ("", 0)
-    _, beats_port = parse_endpoint(member.heartbeat_endpoint) or ("", 0)
+    _, heartbeat_port = parse_endpoint(member.heartbeat_endpoint) or ("", 0)
     return replace(
-        member, endpoint=f"tcp://{name}:{port}", heartbeat_endpoint=f"tcp://{name}:{beats_port}", is_advertised=True
+        member, endpoint=f"tcp://{name}:{port}", heartbeat_endpoint=f"tcp://{name}:{heartbeat_port}", is_advertised=True
     )
 
 
 def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path) -> None:
     async def main() -> None:
-        async with side(1) as one:
+        async with open_network(1) as one:
             assert one.seeds == []
-            assert (one.me.name, one.me.pid, one.me.is_advertised) == ("side-1", os.getpid(), False)
-            assert parse_endpoint(one.me.endpoint) != parse_endpoint(one.me.heartbeat_endpoint)
-            async with side(2) as two:
-                assert two.seeds == [one.me.endpoint]
-                await until(lambda: [two.me.endpoint] in one.heard.looks)
-            await until(lambda: one.heard.looks[-1] == [])
+            assert (one.info.name, one.info.pid, one.info.is_advertised) == ("side-1", os.getpid(), False)
+            assert parse_endpoint(one.info.endpoint) != parse_endpoint(one.info.heartbeat_endpoint)
+            async with open_network(2) as two:
+                assert two.seeds == [one.info.endpoint]
+                await until(lambda: [two.info.endpoint] in one.handler.seed_updates)
+            await until(lambda: one.handler.seed_updates[-1] == [])
         assert list(own_runtime_dir.glob("*/*")) == []
 
     asyncio.run(main())
@@ -200,30 +200,30 @@ def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path)
 
 def test_each_network_effect_is_executed() -> None:
     async def main() -> None:
-        async with side(1) as one, side(2) as two:
-            one.network.execute(SendToEndpoint(two.me.endpoint, one.ping(None, 1)))
-            one.network.execute(Connect(two.me))
-            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
-            await until(lambda: len(two.heard.frames) == 2)
-            beat = Frame(two.me.incarnation, None, [Heartbeat(1, 1, 0, 0, 0, 0, 0)])
+        async with open_network(1) as one, open_network(2) as two:
+            one.network.execute(SendToEndpoint(two.info.endpoint, one.ping(None, 1)))
+            one.network.execute(Connect(two.info))
+            one.network.execute(Send(two.info.incarnation, one.ping(two.info.incarnation, 2)))
+            await until(lambda: len(two.handler.frames) == 2)
+            heartbeat = Frame(two.info.incarnation, None, [Heartbeat(1, 1, 0, 0, 0, 0, 0)])
 
-            def heard() -> bool:
-                two.network.publisher.publish(beat)
-                return beat in one.heard.frames
+            def has_heartbeat() -> bool:
+                two.network.publisher.publish(heartbeat)
+                return heartbeat in one.handler.frames
 
-            await until(heard)
-            one.network.execute(Probe(two.me))
-            await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.UNKNOWN)])
+            await until(has_heartbeat)
+            one.network.execute(Probe(two.info))
+            await until(lambda: one.handler.probes == [(two.info.incarnation, ProbeResult.UNKNOWN)])
             two.network.publisher.close()
-            await until(lambda: one.heard.lost == [two.me.incarnation])
-            one.network.execute(Disconnect(two.me.incarnation))
-            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 3)))
+            await until(lambda: one.handler.lost == [two.info.incarnation])
+            one.network.execute(Disconnect(two.info.incarnation))
+            one.network.execute(Send(two.info.incarnation, one.ping(two.info.incarnation, 3)))
             # The probe connected and disconnected without a handshake.
             await until(lambda: two.network.dropped().get("denied: unfinished handshake"))
             assert one.network.dropped()["unknown receiver"] == 1
-        async with side(1) as one:
-            one.network.execute(Probe(two.me))
-            await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.GONE)])
+        async with open_network(1) as one:
+            one.network.execute(Probe(two.info))
+            await until(lambda: one.handler.probes == [(two.info.incarnation, ProbeResult.GONE)])
 
     asyncio.run(main())
 
@@ -231,61 +231,61 @@ def test_each_network_effect_is_executed() -> None:
 def test_member_is_reached_once_its_host_name_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         known: dict[str, str] = {}
-        asked: list[str] = []
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server(known, asked))
+        lookups: list[str] = []
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server(known, lookups))
         monkeypatch.setattr(module, "RESOLVE_RETRY_S", 0.02)
-        async with side(1) as one, side(2) as two:
-            one.network.execute(Connect(named(two.me, "two.internal")))
-            await until(lambda: len(asked) >= 3)
-            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))  # lost, which is allowed
+        async with open_network(1) as one, open_network(2) as two:
+            one.network.execute(Connect(named(two.info, "two.internal")))
+            await until(lambda: len(lookups) >= 3)
+            one.network.execute(Send(two.info.incarnation, one.ping(two.info.incarnation, 1)))  # lost, which is allowed
             known["two.internal"] = "127.0.0.1"
 
             def arrived() -> bool:
-                one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
-                return bool(two.heard.frames)
+                one.network.execute(Send(two.info.incarnation, one.ping(two.info.incarnation, 2)))
+                return bool(two.handler.frames)
 
             await until(arrived)
-            assert two.heard.frames[0].messages == [Ping(2)]
-            one.network.execute(SendToEndpoint(named(two.me, "two.internal").endpoint, one.ping(None, 3)))
-            await until(lambda: one.ping(None, 3) in two.heard.frames)
+            assert two.handler.frames[0].messages == [Ping(2)]
+            one.network.execute(SendToEndpoint(named(two.info, "two.internal").endpoint, one.ping(None, 3)))
+            await until(lambda: one.ping(None, 3) in two.handler.frames)
 
     asyncio.run(main())
 
 
 def test_name_resolution_stops_when_member_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        asked: list[str] = []
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server({}, asked))
+        lookups: list[str] = []
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server({}, lookups))
         monkeypatch.setattr(module, "RESOLVE_RETRY_S", 0.01)
-        async with side(1) as one, side(2) as two:
-            one.network.execute(Connect(named(two.me, "gone.internal")))
-            await until(lambda: len(asked) >= 2)
-            one.network.execute(Disconnect(two.me.incarnation))
+        async with open_network(1) as one, open_network(2) as two:
+            one.network.execute(Connect(named(two.info, "gone.internal")))
+            await until(lambda: len(lookups) >= 2)
+            one.network.execute(Disconnect(two.info.incarnation))
             tasks = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-network"]
             await until(lambda: sum(not task.done() for task in tasks) <= 2)  # one discovery task per node
             # A member that moves to an IP address needs no more lookups.
-            one.network.execute(Connect(named(two.me, "gone.internal")))
-            one.network.execute(Connect(two.me))
-            one.network.execute(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))
-            await until(lambda: two.heard.frames)
+            one.network.execute(Connect(named(two.info, "gone.internal")))
+            one.network.execute(Connect(two.info))
+            one.network.execute(Send(two.info.incarnation, one.ping(two.info.incarnation, 1)))
+            await until(lambda: two.handler.frames)
 
     asyncio.run(main())
 
 
 def test_closed_network_ignores_effects_and_leaves_no_tasks() -> None:
     async def main() -> None:
-        async with side(1) as one, side(2) as two:
+        async with open_network(1) as one, open_network(2) as two:
             pass
         for effect in (
-            SendToEndpoint(two.me.endpoint, one.ping(None)),
-            Connect(two.me),
-            Send(two.me.incarnation, one.ping(two.me.incarnation)),
-            Probe(two.me),
-            Disconnect(two.me.incarnation),
+            SendToEndpoint(two.info.endpoint, one.ping(None)),
+            Connect(two.info),
+            Send(two.info.incarnation, one.ping(two.info.incarnation)),
+            Probe(two.info),
+            Disconnect(two.info.incarnation),
         ):
             one.network.execute(effect)
         await until(lambda: len(asyncio.all_tasks()) == 1)
-        assert one.heard.probes == []
+        assert one.handler.probes == []
 
     asyncio.run(main())
 
@@ -299,7 +299,7 @@ def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monk
 
         monkeypatch.setattr(module.Seeds, "look", look)
         with pytest.raises(asyncio.CancelledError):
-            async with side(1):
+            async with open_network(1):
                 pass
         assert list(own_runtime_dir.glob("*/*")) == []
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)

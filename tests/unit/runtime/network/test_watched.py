@@ -16,7 +16,9 @@ def connected(handle):
     """Yield a watched ROUTER that passes payloads to `handle`, and a DEALER that is connected to it."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as sender:
         sender.setsockopt(zmq.LINGER, 0)
-        watched = WatchedSocket(context.socket(zmq.ROUTER), lambda it: handle(it.recv_multipart(zmq.NOBLOCK)[1]))
+        watched = WatchedSocket(
+            context.socket(zmq.ROUTER), lambda router: handle(router.recv_multipart(zmq.NOBLOCK)[1])
+        )
         try:
             with watched.access() as socket:
                 socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -38,12 +40,12 @@ def bind_another(watched):
         socket.bind("inproc://other")
 
 
-def send_to_nobody(watched):
+def send_to_unknown_peer(watched):
     with pytest.raises(zmq.ZMQError):
         watched.send(b"lost", b"unknown")
 
 
-@pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_nobody])
+@pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_unknown_peer])
 def test_message_is_read_after_a_call_consumes_the_wake_up(call):
     async def scenario():
         received = []
