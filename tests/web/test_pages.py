@@ -26,7 +26,7 @@ QUIET = ("--disable-quic", "--no-first-run", "--disable-background-networking", 
 PATIENCE_S = 60
 SCREENS = ("overview", "running", "jobs", "failed", "tasks", "schedules", "members")
 MARKUP = "<img src=x onerror=\"document.title='broken'\"><script>document.title='broken'</script>"
-EVIL = f"{MARKUP}\u202egpj.exe"
+HOSTILE_TEXT = f"{MARKUP}\u202egpj.exe"
 
 TASKS = f"""
 import asyncio, zhero
@@ -114,17 +114,17 @@ class Window:
 
     page: Page
     url: str
-    faults: list[str]
+    errors: list[str]
 
     async def go(self, screen: str) -> None:
         await self.page.goto(f"{self.url}#/{screen}")
         await expect(self.page.locator("h1")).to_be_visible()
 
     async def press(self, name: str, row: str | None = None) -> None:
-        place = self.page if row is None else self.page.locator("tbody tr", has_text=row).first
-        await place.get_by_role("button", name=name, exact=True).click()
+        container = self.page if row is None else self.page.locator("tbody tr", has_text=row).first
+        await container.get_by_role("button", name=name, exact=True).click()
 
-    async def answer(self, name: str) -> None:
+    async def confirm(self, name: str) -> None:
         await self.page.get_by_role("dialog").get_by_role("button", name=name, exact=True).click()
         await expect(self.page.get_by_role("dialog")).to_have_count(0)
 
@@ -137,12 +137,12 @@ async def window(browser: Browser, url: str, width: int = 1280, scheme: str = "l
     assert "token" not in page.url
     await page.goto("about:blank")
     url = url.partition("#")[0]
-    it = Window(page, url, [])
-    page.on("pageerror", lambda error: it.faults.append(f"error {error}"))
-    page.on("dialog", lambda dialog: it.faults.append(f"dialog {dialog.message}"))
-    page.on("console", lambda line: line.type == "error" and it.faults.append(f"console {line.text}"))
-    page.on("request", lambda asked: asked.url.startswith(url) or it.faults.append(f"request {asked.url}"))
-    return it
+    tab = Window(page, url, [])
+    page.on("pageerror", lambda error: tab.errors.append(f"error {error}"))
+    page.on("dialog", lambda dialog: tab.errors.append(f"dialog {dialog.message}"))
+    page.on("console", lambda line: line.type == "error" and tab.errors.append(f"console {line.text}"))
+    page.on("request", lambda request: request.url.startswith(url) or tab.errors.append(f"request {request.url}"))
+    return tab
 
 
 @pytest.fixture(autouse=True)
@@ -151,10 +151,10 @@ def patience() -> None:
 
 
 async def test_screens_and_actions_work_while_a_node_is_killed(cluster: Cluster, browser: Browser) -> None:
-    it = await window(browser, cluster.urls[0])
-    page, rows = it.page, it.page.locator("tbody tr")
+    tab = await window(browser, cluster.urls[0])
+    page, rows = tab.page, tab.page.locator("tbody tr")
     async with zhero.Client() as client:
-        await it.go("members")
+        await tab.go("members")
         await expect(rows).to_have_count(3)
         for number in range(4):
             await client.enqueue("fail", {"why": f"reason {number}", "token": "s3cret"})
@@ -162,103 +162,103 @@ async def test_screens_and_actions_work_while_a_node_is_killed(cluster: Cluster,
             await client.enqueue("sleep")
         await client.plan("hourly", "tick", {"number": 7}, cron="0 * * * *")
 
-        await it.go("overview")
+        await tab.go("overview")
         await client.enqueue_many("tick", [{}] * 1000)
         await expect(page.locator(".tile", has_text="Jobs per second")).to_contain_text("succeeded")
         await expect(page.locator(".tile", has_text="Failed")).to_contain_text("4")
 
-        await it.go("running")
+        await tab.go("running")
         await expect(rows).to_have_count(3)
-        await it.press("Cancel", "sleep")
+        await tab.press("Cancel", "sleep")
         await expect(rows).to_have_count(2)
 
-        await it.go("failed")
+        await tab.go("failed")
         await expect(rows).to_have_count(4)
         await page.get_by_role("searchbox", name="Filter by text").fill("reason 0")
         await page.keyboard.press("Enter")
         await expect(rows).to_have_count(1)
-        await it.press("Discard all 1 matching")
-        await it.answer("Discard")
+        await tab.press("Discard all 1 matching")
+        await tab.answer("Discard")
         await expect(page.locator(".empty")).to_be_visible()
-        await it.go("failed")
+        await tab.go("failed")
         await expect(rows).to_have_count(3)
         await page.get_by_role("checkbox", name="Select fail").first.check()
-        await it.press("Discard 1 selected")
-        await it.answer("Discard")
+        await tab.press("Discard 1 selected")
+        await tab.answer("Discard")
         await expect(rows).to_have_count(2)
-        await it.press("Retry", "reason")
+        await tab.press("Retry", "reason")
         await expect(page.locator("#notifications")).to_contain_text("1 job will run again")
 
         cluster.nodes[1].send_signal(signal.SIGKILL)
-        await it.go("overview")
+        await tab.go("overview")
         await expect(rows).to_have_count(2)
 
-        await it.go("failed")
-        await it.press("Discard all")
-        await it.answer("Discard")
+        await tab.go("failed")
+        await tab.press("Discard all")
+        await tab.answer("Discard")
         await expect(page.locator(".empty")).to_contain_text("No failed jobs")
 
-        await it.go("tasks")
-        await it.press("Pause", "tick")
-        await it.answer("Pause")
+        await tab.go("tasks")
+        await tab.press("Pause", "tick")
+        await tab.answer("Pause")
         await expect(rows.filter(has_text="tick").first).to_contain_text("paused")
-        await it.press("Enqueue", "tick")
+        await tab.press("Enqueue", "tick")
         await page.get_by_label("number").fill("42")
-        await it.answer("Enqueue")
-        await it.go("jobs")
+        await tab.answer("Enqueue")
+        await tab.go("jobs")
         await expect(rows).to_have_count(1)
         await expect(rows).to_contain_text("number=42")
-        await it.go("tasks")
+        await tab.go("tasks")
         await page.get_by_role("link", name="tick", exact=True).click()
         await expect(page.locator("h1")).to_have_text("tick")
-        await it.press("Resume")
+        await tab.press("Resume")
         await expect(page.locator("figcaption")).to_have_text(re.compile("[1-9][^ ]* succeeded"))
-        await it.go("jobs")
+        await tab.go("jobs")
         await expect(page.locator(".empty")).to_contain_text("No waiting jobs")
 
-        await it.go("schedules")
+        await tab.go("schedules")
         await expect(rows.filter(has_text="hourly")).to_contain_text("at the start of every hour")
-        await it.press("Run now", "hourly")
+        await tab.press("Run now", "hourly")
         await expect(page.locator("#notifications")).to_contain_text("A run was enqueued")
-        await it.press("Remove", "hourly")
-        await it.answer("Remove")
+        await tab.press("Remove", "hourly")
+        await tab.answer("Remove")
         await expect(rows.filter(has_text="hourly")).to_have_count(0)
-    assert it.faults == []
+    assert tab.errors == []
 
 
 async def test_job_data_is_escaped_and_screens_fit_a_phone(cluster: Cluster, browser: Browser) -> None:
     async with zhero.Client() as client:
-        job = await client.enqueue("fail", {"why": EVIL, "token": "s3cret"}, id=MARKUP)
+        job = await client.enqueue("fail", {"why": HOSTILE_TEXT, "token": "s3cret"}, id=MARKUP)
         await client.enqueue("fail", {"why": "x" * 900_000})
-        await client.enqueue(MARKUP, {EVIL: EVIL}, run_in=3600)
+        await client.enqueue(MARKUP, {HOSTILE_TEXT: HOSTILE_TEXT}, run_in=3600)
         await client.enqueue("sleep", {"seconds": 601})
-        await client.plan(f"{MARKUP}!", MARKUP, {EVIL: "x" * 10_000}, frequency=3_600_000)
+        await client.plan(f"{MARKUP}!", MARKUP, {HOSTILE_TEXT: "x" * 10_000}, frequency=3_600_000)
         with pytest.raises(zhero.JobFailed):
             await job.result(PATIENCE_S)
     for width, scheme in ((390, "dark"), (1280, "light")):
-        it = await window(browser, cluster.urls[2], width, scheme)
+        tab = await window(browser, cluster.urls[2], width, scheme)
         for screen in (*SCREENS, "jobs?queue=delayed"):
-            await it.go(screen)
-            await expect(it.page.locator("table, .empty").first).to_be_visible()
-            assert await it.page.evaluate("document.documentElement.scrollWidth") == width, screen
-        await it.page.keyboard.press("/")
-        await it.page.keyboard.type(job.id)
-        await it.page.keyboard.press("Enter")
-        await expect(it.page.locator("p.error")).to_contain_text(
+            await tab.go(screen)
+            await expect(tab.page.locator("table, .empty").first).to_be_visible()
+            assert await tab.page.evaluate("document.documentElement.scrollWidth") == width, screen
+        await tab.page.keyboard.press("/")
+        await tab.page.keyboard.type(job.id)
+        await tab.page.keyboard.press("Enter")
+        await expect(tab.page.locator("p.error")).to_contain_text(
             "<script>document.title='broken'</script>\\u202egpj.exe"
         )
-        await expect(it.page.locator("dl")).to_contain_text("(hidden)")
-        assert "s3cret" not in await it.page.content()
-        assert await it.page.evaluate("document.documentElement.scrollWidth") == width
-        assert await it.page.title() != "broken"
-        assert it.faults == []
+        await expect(tab.page.locator("dl")).to_contain_text("(hidden)")
+        assert "s3cret" not in await tab.page.content()
+        assert await tab.page.evaluate("document.documentElement.scrollWidth") == width
+        assert await tab.page.title() != "broken"
+        assert tab.errors == []
 
 
 async def test_connection_error_is_shown_until_the_node_responds(cluster: Cluster, browser: Browser) -> None:
-    it = await window(browser, cluster.urls[0])
-    await it.go("overview")
+    tab = await window(browser, cluster.urls[0])
+    await tab.go("overview")
     os.kill(cluster.nodes[0].pid, signal.SIGSTOP)
-    await expect(it.page.locator("#connection-error")).to_be_visible()
+    await expect(tab.page.locator("#connection-error")).to_be_visible()
     os.kill(cluster.nodes[0].pid, signal.SIGCONT)
-    await expect(it.page.locator("#connection-error")).to_be_hidden()
-    await expect(it.page.locator("tbody tr")).to_have_count(3)
+    await expect(tab.page.locator("#connection-error")).to_be_hidden()
+    await expect(tab.page.locator("tbody tr")).to_have_count(3)
