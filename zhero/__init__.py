@@ -56,7 +56,8 @@ from .errors import (
 )
 from .node import Node
 from .planning import Plan
-from .runtime.execution.handlers import Backoff, Context, current
+from .runtime.execution.backoff import Backoff
+from .runtime.execution.context import Context, current
 from .serving import run, serve
 from .tasks.flow import Flow, FlowStep
 from .tasks.job import Job

@@ -34,9 +34,10 @@ from .logger import LOG
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
 from .runtime.driver import Driver, DriverSetup, open_journal_in
+from .runtime.execution.context import RUNNING, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
-from .runtime.execution.handlers import RUNNING, Handler, redact_current
+from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle

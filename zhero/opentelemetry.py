@@ -25,7 +25,7 @@ except ImportError as error:
 from ._version import __version__
 from .core.schema.values import Status
 from .errors import JobTimedOut, Signal
-from .runtime.execution.handlers import RUNNING, Context, current
+from .runtime.execution.context import RUNNING, Context, current
 from .tasks.middleware import EnqueueContext, Middleware
 
 if TYPE_CHECKING:

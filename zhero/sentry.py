@@ -27,7 +27,8 @@ except ImportError as error:
 from .core.schema.values import SCHEDULE_TASK, Status
 from .errors import Signal
 from .runtime.cron import split_zone
-from .runtime.execution.handlers import RUNNING, Context, RunningJob, current, decode_params
+from .runtime.execution.context import RUNNING, Context, RunningJob, current
+from .runtime.execution.results import decode_params
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.plans import RuntimeSchedule
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport

@@ -30,7 +30,7 @@ from .node import Node
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
-from .runtime.execution.handlers import RUNNING
+from .runtime.execution.context import RUNNING
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
 from .tasks.options import duration_ms, timestamp_ms
 from .tasks.task import Task

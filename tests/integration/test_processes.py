@@ -19,8 +19,9 @@ import pytest
 
 from zhero.codec.values import decode, encode
 from zhero.core.schema.values import Disposition, Header, JobId, Run, RunReport, Status, format_job_id
+from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Backoff, Handler, TaskSource
+from zhero.runtime.execution.handlers import Handler, TaskSource
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
 

@@ -19,15 +19,12 @@ from zhero.codec.values import decode, encode
 from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.errors import Discard, NotRunning, Retry, Snooze
 from zhero.runtime.execution import executor as executor_module
+from zhero.runtime.execution.backoff import Backoff
+from zhero.runtime.execution.context import current, current_or_none
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import (
-    TRACEBACK_MAX_BYTES,
-    Backoff,
-    Handler,
-    current,
-    current_or_none,
-    delay_to_ms,
-)
+from zhero.runtime.execution.failures import TRACEBACK_MAX_BYTES
+from zhero.runtime.execution.handlers import Handler
+from zhero.runtime.execution.results import delay_to_ms
 
 TIMEOUT_S = 10.0
 Function = Callable[[dict[str, Any]], Any]

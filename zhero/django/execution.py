@@ -12,8 +12,8 @@ from typing import Any
 
 from ..core.schema.values import Status as RunStatus
 from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
+from ..runtime.execution.context import RUNNING, Context, current
 from ..runtime.execution.executor import CANCEL_RETRY_S
-from ..runtime.execution.handlers import RUNNING, Context, current
 from ..tasks.functions import is_coroutine_function
 from ..tasks.options import TaskDefinition
 from ..views.redaction import Redactor

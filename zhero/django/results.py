@@ -18,7 +18,7 @@ from .. import errors as zhero_errors
 from ..codec.values import encode
 from ..errors import JobFailed, JobLost, ParamsInvalid
 from ..logger import LOG
-from ..runtime.execution.handlers import failure_from_exception
+from ..runtime.execution.failures import failure_from_exception
 from ..views.models import JobView
 from .calls import Call
 from .contract import Status, TaskError, TaskResult, settings

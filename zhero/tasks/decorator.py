@@ -14,7 +14,7 @@ from types import MethodType
 from typing import Any, Concatenate, Literal, Never, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 from ..errors import TaskInvalid
-from ..runtime.execution.handlers import Backoff
+from ..runtime.execution.backoff import Backoff
 from ..views.outcomes import Outcomes
 from . import options
 from .function_task import FunctionTask, MethodTask

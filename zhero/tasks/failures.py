@@ -12,7 +12,7 @@ from typing import Any
 
 from ..core.schema.values import Status
 from ..errors import Signal
-from ..runtime.execution.handlers import NonRetryable
+from ..runtime.execution.results import NonRetryable
 from .options import TaskDefinition
 
 Call = Callable[[dict[str, Any]], Any]

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ..core.schema.values import Header, IdSource, Run, display_id
-from ..runtime.execution.handlers import INLINE, Context, RunningJob
+from ..runtime.execution.context import INLINE, Context, RunningJob
 
 
 def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:

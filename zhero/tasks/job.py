@@ -38,7 +38,7 @@ from ..core.schema.requests import (
 from ..core.schema.values import IdSource, JobId, Status, UniqueRule, display_id, format_job_id, keyed_id
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..logger import LOG
-from ..runtime.execution.handlers import RUNNING
+from ..runtime.execution.context import RUNNING
 from ..views.models import JobView
 from ..views.outcomes import Outcomes, error_from_outcome
 from ..views.refusals import error_from_refusal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from ..runtime.execution.handlers import current_or_none
+from ..runtime.execution.context import current_or_none
 
 
 class JobFilter(logging.Filter):

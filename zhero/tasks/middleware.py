@@ -18,7 +18,7 @@ from ..core.limits import CARRIED_MAX_BYTES
 from ..core.schema.requests import Enqueue
 from ..core.schema.values import CarriedHeaders, carried_size, format_job_id
 from ..errors import ConfigError, ParamsInvalid
-from ..runtime.execution.handlers import current
+from ..runtime.execution.context import current
 
 Call = Callable[[dict[str, Any]], Any]
 

@@ -33,7 +33,7 @@ from ..core.schema.values import TaskSpec
 from ..errors import TaskInvalid
 from ..logger import LOG
 from ..runtime import cron
-from ..runtime.execution.handlers import Backoff
+from ..runtime.execution.backoff import Backoff
 from ..spelling import closest_match
 from . import limits, middleware, unique
 from .middleware import MiddlewareLike

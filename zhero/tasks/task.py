@@ -28,7 +28,9 @@ from ..core.schema.values import Scope, TaskSpec, UniqueRule
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..runtime.cron import split_zone
-from ..runtime.execution.handlers import RUNNING, Backoff, Handler, TaskSource
+from ..runtime.execution.backoff import Backoff
+from ..runtime.execution.context import RUNNING
+from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN, Redactor
 from . import options
 from .failures import with_retry_policy

@@ -10,7 +10,7 @@ import pytest
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
 from zhero.runtime.execution.child import find_function
-from zhero.runtime.execution.handlers import call_task
+from zhero.runtime.execution.results import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
 

@@ -61,7 +61,7 @@ from zhero.errors import (
     TaskNotFound,
     ZheroError,
 )
-from zhero.runtime.execution.handlers import RUNNING
+from zhero.runtime.execution.context import RUNNING
 from zhero.tasks.decorator import task
 from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue_soon
 from zhero.tasks.origin import Draft

@@ -16,7 +16,7 @@ from zhero.core.limits import DURATION_MAX_MS
 from zhero.core.schema.values import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
-from zhero.runtime.execution.handlers import Backoff
+from zhero.runtime.execution.backoff import Backoff
 from zhero.tasks import options
 from zhero.tasks.limits import Limit
 from zhero.tasks.unique import Unique

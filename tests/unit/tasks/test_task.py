@@ -14,8 +14,9 @@ import pytest
 from zhero.codec.values import decode
 from zhero.core.schema.values import Header, JobId, Run, TaskSpec, keyed_id
 from zhero.errors import NotBound, ParamsInvalid, TaskInvalid
+from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.child import find_function
-from zhero.runtime.execution.handlers import RUNNING, Backoff, RunningJob
+from zhero.runtime.execution.context import RUNNING, RunningJob
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task, running_nodes
 

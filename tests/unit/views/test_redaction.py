@@ -10,7 +10,8 @@ import zhero
 from zhero.codec.values import encode
 from zhero.core.schema.values import Disposition, Failure, Header, JobId, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
-from zhero.runtime.execution.handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Raised, call_task
+from zhero.runtime.execution.failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
+from zhero.runtime.execution.results import Raised, call_task
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_params
 
 

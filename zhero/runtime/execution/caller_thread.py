@@ -17,7 +17,7 @@ from contextvars import Context
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
-from .handlers import ResultOrAwaitable, result_from_exception
+from .results import ResultOrAwaitable, result_from_exception
 from .threads import JobThreadPool
 
 T = TypeVar("T")

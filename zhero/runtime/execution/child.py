@@ -44,21 +44,11 @@ from msgpack import packb, unpackb
 from ...core.schema.values import SUCCEEDED, Failure, Header, JobId, Outcome, Progress, Run, Status
 from ...errors import TaskNotFound
 from . import main_module
+from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
+from .failures import failure_from_exception
 from .forks import watch_forks
-from .handlers import (
-    ON_PROGRESS,
-    ON_SAVE,
-    PROGRESS_INTERVAL_S,
-    RUNNING,
-    CallResult,
-    Raised,
-    RunningJob,
-    TaskSource,
-    call_task,
-    failure_from_exception,
-    pending_save,
-    result_from_exception,
-)
+from .handlers import TaskSource
+from .results import CallResult, Raised, call_task, result_from_exception
 
 LENGTH_PREFIX_BYTES = 4
 """Size of the big-endian length that precedes each message."""

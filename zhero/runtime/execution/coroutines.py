@@ -16,7 +16,8 @@ from contextvars import Context
 from typing import Any
 
 from ...core.schema.values import SUCCEEDED, Run
-from .handlers import RUNNING, CallResult, Raised, RunningJob, decode_params, result_from_value
+from .context import RUNNING, RunningJob
+from .results import CallResult, Raised, decode_params, result_from_value
 
 
 class Suspended:

@@ -55,23 +55,12 @@ from ...views.failure_reports import report_run
 from ...views.log import printable
 from . import stacks
 from .caller_thread import CallerThread
+from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
 from .coroutines import CoroutineRunner, Suspended
-from .handlers import (
-    ON_PROGRESS,
-    ON_SAVE,
-    PROGRESS_INTERVAL_S,
-    RUNNING,
-    CallResult,
-    Handler,
-    Raised,
-    ResultOrAwaitable,
-    RunningJob,
-    call_task,
-    pending_save,
-    redact_progress,
-    result_from_exception,
-)
+from .handlers import Handler
 from .processes import ProcessPool
+from .redaction import redact_progress
+from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
 from .slots import SlotHolder, Slots
 from .threads import JobThreadPool
 from .worker_task import WorkerTask

@@ -12,7 +12,7 @@ import sys
 import threading
 from typing import Any
 
-from .handlers import RUNNING
+from .context import RUNNING
 
 replaced_handlers: dict[signal.Signals, Any] = {}
 """The handlers that `zhero.run` has replaced with its own. Children get them back."""

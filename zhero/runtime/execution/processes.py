@@ -42,16 +42,10 @@ from .child import (
     snooze_if_deleted,
     unpack_child_message,
 )
-from .handlers import (
-    MESSAGE_MAX_LENGTH,
-    TRACEBACK_MAX_BYTES,
-    CallResult,
-    ProgressCallback,
-    Raised,
-    RunningJob,
-    SaveCallback,
-    TaskSource,
-)
+from .context import ProgressCallback, RunningJob, SaveCallback
+from .failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
+from .handlers import TaskSource
+from .results import CallResult, Raised
 
 EXIT_TIMEOUT_S = 1.0
 """Time for a child that has closed its connection to exit with its own exit code before it is killed."""

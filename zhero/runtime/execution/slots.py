@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 
 from ...core.schema.values import Run
-from .handlers import RunningJob
+from .context import RunningJob
 
 
 class SlotHolder(RunningJob):

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from .handlers import ResultOrAwaitable, result_from_exception
+from .results import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0
 """How long `close` waits for idle threads, which normally exit within microseconds."""

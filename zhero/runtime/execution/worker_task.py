@@ -20,7 +20,7 @@ from typing import Any, Self
 from weakref import getweakrefcount
 
 from ...core.schema.values import format_job_id
-from .handlers import RUNNING
+from .context import RUNNING
 
 
 class WorkerTask(asyncio.Task[None]):

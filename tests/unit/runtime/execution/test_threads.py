@@ -18,8 +18,11 @@ from zhero.codec.values import decode, encode
 from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
+from zhero.runtime.execution.backoff import Backoff
+from zhero.runtime.execution.context import current
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Backoff, CallResult, Handler, current
+from zhero.runtime.execution.handlers import Handler
+from zhero.runtime.execution.results import CallResult
 from zhero.runtime.execution.threads import JobThreadPool
 
 TIMEOUT_S = 10.0

@@ -1,0 +1,46 @@
+"""The delay between retries of a failed job."""
+
+from __future__ import annotations
+
+import random
+
+from ...core.lazy_dataclass import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Backoff:
+    """The delays between retries of a failed job: exponential backoff with jitter.
+
+    Pass an instance as the `backoff` option of a task. The delay after the n-th failed try is `first_ms * factor ** (n
+    - 1)`, capped at `max_ms` and then shortened by a random fraction of up to `jitter`. The values are validated when
+    the task is defined.
+
+    Example:
+        @zhero.task(retries=5, backoff=zhero.Backoff(first_ms=500, factor=3, max_ms=60_000))
+        def send_email(to: str) -> None: ...
+
+    Attributes:
+        first_ms: The delay before the first retry, in milliseconds.
+        factor: The multiplier for each further delay. It must be at least 1.
+        max_ms: The longest delay, in milliseconds.
+        jitter: The largest fraction of a delay that is randomly removed, from 0 to 1. Jitter keeps jobs that failed
+            together from being retried together.
+    """
+
+    first_ms: int = 1_000
+    factor: float = 2.0
+    max_ms: int = 3_600_000
+    jitter: float = 0.5
+
+    def wait_ms(self, tries: int, rng: random.Random) -> int:
+        """Return the delay before the next retry, in milliseconds.
+
+        Args:
+            tries: The number of tries that have failed so far, starting at 1.
+            rng: The source of randomness for the jitter.
+        """
+        try:
+            base_ms = min(float(self.max_ms), self.first_ms * self.factor ** (tries - 1))
+        except OverflowError:
+            base_ms = self.max_ms
+        return round(base_ms * (1 - self.jitter * rng.random()))

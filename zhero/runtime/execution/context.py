@@ -1,0 +1,299 @@
+"""The current job, as task code sees it through `zhero.current()`.
+
+Each job has a `RunningJob` in a context variable. `current()` builds the public `Context` only on demand, because most
+jobs never need one, and building it costs more than running a job that does nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import field
+from datetime import datetime
+from typing import Any
+
+from ...codec.values import decode, encode
+from ...core.lazy_dataclass import dataclass
+from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
+from ...core.schema.values import (
+    Progress,
+    Run,
+    Status,
+    display_id,
+    scheduled_at_ms,
+)
+from ...errors import NotRunning, ParamsInvalid
+from ...views.redaction import Redactor
+from ..cron import in_zone
+from .failures import escape_surrogates
+from .results import Raised, decode_params
+
+
+class RunningJob:
+    """The state of a run in progress.
+
+    Attributes:
+        stop: The reason why the run must stop early, or None.
+        interrupted: Whether it must stop because the node is stopping. Its outcome is then ignored.
+        zone: The time zone of the task's cron expression, or "".
+        sensitive: The names of the parameters whose values are redacted.
+        reported: Whether middleware has sent the run's error to an error tracker.
+    """
+
+    __slots__ = ("interrupted", "node", "reported", "run", "sensitive", "stop", "zone")
+
+    def __init__(self, run: Run, node: Any, zone: str = "", sensitive: tuple[str, ...] = ()) -> None:
+        self.run = run
+        self.node = node
+        self.zone = zone
+        self.sensitive = sensitive
+        self.reported = self.interrupted = False
+        self.stop: Status | None = None
+
+    def redactor(self) -> Redactor | None:
+        """Return the redactor for the sensitive arguments of this run, or None if it has none."""
+        if not self.sensitive:
+            return None
+        values = decode_params(self.run.params)
+        return None if isinstance(values, Raised) else Redactor(values, self.sensitive)
+
+
+ProgressCallback = Callable[[RunningJob, Progress], None]
+"""A function that receives a run's progress. It may be called from any thread, at any rate."""
+
+
+SaveCallback = Callable[[RunningJob, bytes], "concurrent.futures.Future[str]"]
+"""A function that stores a run's checkpoint. Its future resolves to an error message, or to "" on success."""
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """Information about the current job, returned by `zhero.current()`.
+
+    Task code also uses it to report progress, to save checkpoints and to check for cancellation. Do not create
+    instances yourself.
+
+    Example:
+        @zhero.task(retries=3)
+        async def export(pages: int) -> None:
+            job = zhero.current()
+            for page in range(job.saved or 0, pages):
+                await export_page(page)
+                await job.save(page + 1)
+                job.progress(page + 1, pages)
+
+    Attributes:
+        job_id: The id that the application chose with `options(id=...)`, or else 32 hexadecimal digits.
+        task: The name of the task.
+        attempt: The number of this run, starting at 1. Every start of the job increases it.
+        tries: The number of runs that count against `retries`, including this one.
+        epoch: A counter that increases when another node takes over the job. It is the first part of `token`.
+        number: For a periodic task, the number of this occurrence, which increases with each one. Otherwise 0.
+        enqueued_at_ms: The time at which the job was enqueued, in milliseconds since the Unix epoch.
+        node: The `Node` that runs the job, or None in a child process.
+    """
+
+    job_id: str
+    task: str
+    attempt: int
+    tries: int
+    epoch: int
+    number: int
+    enqueued_at_ms: int
+    node: Any
+    _running: RunningJob = field(repr=False, compare=False)
+    _on_progress: ProgressCallback | None = field(default=None, repr=False, compare=False)
+    _on_save: SaveCallback | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def token(self) -> tuple[int, int]:
+        """The fencing token `(epoch, attempt)`. A later run of this job has a greater token, on any node.
+
+        A run that the cluster has given up on, because its node was paused or disconnected, may still write data. A
+        database that stores the greatest token of each job can reject such writes in one statement:
+
+            UPDATE invoices SET state = 'paid', epoch = :epoch, attempt = :attempt
+            WHERE job = :job AND (epoch, attempt) <= (:epoch, :attempt)
+
+        If no row is updated, a later run has already written. Tokens of different jobs are not comparable.
+        """
+        return self.epoch, self.attempt
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the text headers that were attached to the job at enqueue time. See `zhero.Middleware`.
+
+        Every run of the job sees the same headers.
+        """
+        return dict(self._running.run.header.carried)
+
+    @property
+    def planned_at(self) -> datetime | None:
+        """The scheduled time of this run in the task's time zone, or None if the task has no `cron` option.
+
+        The value does not change if the run starts late or is retried. Use it in place of the current time, for example
+        to work out "yesterday" for a daily report.
+        """
+        at_ms = scheduled_at_ms(self.number)
+        return in_zone(at_ms, self._running.zone or "UTC") if at_ms else None
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job has been asked to stop.
+
+        A job that runs in a thread cannot be interrupted, so it should check this regularly and exit. Coroutines are
+        cancelled and child processes are killed, so they need not check.
+        """
+        return self._running.stop is not None
+
+    @property
+    def saved(self) -> Any:
+        """The latest checkpoint that this run or an earlier run of the job saved, or None if there is none."""
+        saved = self._running.run.checkpoint
+        return decode(saved) if saved else None
+
+    async def save(self, state: object) -> None:
+        """Save a checkpoint, from which the next run can continue if this run fails or its node dies.
+
+        The checkpoint replaces the previous one and is available as `saved`. When this call returns, it has as many
+        replicas as the job itself. In a plain function, use `save_sync`.
+
+        Args:
+            state: Any value that is valid as a task argument, of at most 16 KiB when encoded.
+
+        Raises:
+            ParamsInvalid: The state cannot be encoded or is too large.
+            NotRunning: This run is stale: the job has finished or was reassigned to another node.
+        """
+        _raise_if_not_saved(await asyncio.wrap_future(self._request_save(state)))
+
+    def save_sync(self, state: object) -> None:
+        """Save a checkpoint from a plain function, and block until it is replicated. See `save`.
+
+        Args:
+            state: Any value that is valid as a task argument, of at most 16 KiB when encoded.
+
+        Raises:
+            ParamsInvalid: The state cannot be encoded or is too large.
+            NotRunning: This run is stale: the job has finished or was reassigned to another node.
+        """
+        future, node = self._request_save(state), self._running.node
+        _raise_if_not_saved(future.result() if node is None else node.wait(future, None))
+
+    def _request_save(self, state: object) -> concurrent.futures.Future[str]:
+        data = encode(state, "state")
+        if len(data) > CHECKPOINT_MAX_BYTES:
+            raise ParamsInvalid(
+                f"state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: store it elsewhere and save its key"
+            )
+        if self._on_save is None:
+            raise NotRunning("cannot save a checkpoint: this job is not running on a node")
+        return self._on_save(self._running, data)
+
+    def progress(self, done: int, total: int = 0, text: str = "") -> None:
+        """Report the job's progress. `node.job(id)`, job lists and `zhero job` show it while the job runs.
+
+        Call this as often as you like, from any thread. Only the latest value is sent, a few times a second. Progress
+        is discarded when the run finishes.
+
+        Args:
+            done: The number of completed units of work.
+            total: The total number of units, or 0 if it is unknown.
+            text: A description of the current activity. It is cut to 200 characters.
+
+        Raises:
+            ParamsInvalid: `done` or `total` is not a non-negative integer in range, or `text` is not a string.
+        """
+        for name, value in (("done", done), ("total", total)):
+            if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= NUMBER_MAX:  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
+                raise ParamsInvalid(
+                    f"progress: {name}={value!r}: give a whole number, as in progress(40, 200, 'page 40')"
+                )
+        if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ParamsInvalid(f"progress: text={text!r}: give a string")
+        if self._on_progress is not None:
+            clean_text = escape_surrogates(text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
+            self._on_progress(self._running, Progress(int(done), int(total), clean_text))
+
+
+RUNNING: ContextVar[RunningJob] = ContextVar("zhero_running")
+"""The current job. It is set in each job's context, so asyncio tasks that the job starts inherit it."""
+ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
+"""The callback that receives the current job's progress."""
+ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
+"""The callback that stores the current job's checkpoints."""
+INLINE: ContextVar[Context] = ContextVar("zhero_inline")
+"""The context during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
+PROGRESS_INTERVAL_S = 0.25
+"""Minimum time between the progress updates that are sent for a run."""
+
+
+def pending_save() -> concurrent.futures.Future[str]:
+    """Return the future for the reply to a `save`.
+
+    It cannot be cancelled: the request is under way, and its reply arrives even if the job stops waiting for it.
+    """
+    future: concurrent.futures.Future[str] = concurrent.futures.Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
+def _raise_if_not_saved(error: str) -> None:
+    if error:
+        raise NotRunning(error)
+
+
+def redact_current(text: str) -> str:
+    """Return the text without the sensitive values of the current job and of the current `task.run()` call."""
+    inline = INLINE.get(None)
+    for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
+        if running is not None and (redactor := running.redactor()) is not None:
+            text = redactor.redact(text)
+    return text
+
+
+def current_or_none() -> Context | None:
+    """Return the context of the current job, or None outside a job."""
+    running = RUNNING.get(None)
+    if running is None:
+        return None
+    run = running.run
+    return Context(
+        display_id(run.job, run.header.key),
+        run.header.task,
+        run.attempt,
+        run.tries,
+        run.epoch,
+        run.number,
+        run.enqueued_at_ms,
+        running.node,
+        running,
+        ON_PROGRESS.get(None),
+        ON_SAVE.get(None),
+    )
+
+
+def current() -> Context:
+    """Return the `Context` of the job that the calling code runs in.
+
+    This works in the task function, in everything that it calls, and in asyncio tasks that it starts. A thread that the
+    job starts has a current job only if it runs in a copy of the job's `contextvars` context, as with
+    `asyncio.to_thread`.
+
+    Example:
+        @zhero.task(retries=3)
+        def charge(order: int) -> None:
+            payments.charge(order, idempotency_key=zhero.current().job_id)
+
+    Raises:
+        NotRunning: The calling code is not running in a job or in `task.run()`.
+    """
+    context = current_or_none() or INLINE.get(None)
+    if context is None:
+        raise NotRunning(
+            "zhero.current() was called outside a job: only code that a node runs as a job has a current job "
+            "(a thread that the job started has one only in a copy of the job's context)"
+        )
+    return context

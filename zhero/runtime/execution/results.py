@@ -1,0 +1,155 @@
+"""Call a task and convert its return value or exception into plain data.
+
+A call ends with an `Outcome` (the task returned, and its result is encoded) or with `Raised` (anything else). Both are
+built where the call ran: on the loop, in a thread or in a child process. Exception objects and their frames never
+leave that place.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Literal
+
+from ...codec.adapter import ParamsUnfit
+from ...codec.values import decode, encode
+from ...core.lazy_dataclass import dataclass
+from ...core.limits import DURATION_MAX_MS
+from ...core.schema.values import (
+    SUCCEEDED,
+    Failure,
+    Outcome,
+    Status,
+)
+from ...errors import Discard, ParamsInvalid, Retry, Snooze, TooMany
+from .failures import failure_from_exception
+
+
+@dataclass(slots=True)
+class Raised:
+    """The result of a task call that did not return a value.
+
+    Attributes:
+        failure: The exception, as text.
+        action: What to do with the job. "retry" retries it if tries are left. "snooze" runs it again without using a
+            try. "rest" snoozes it and also pauses all jobs that share its limits. "dead" never runs it again.
+        status: The status of the run.
+        delay_ms: The delay before the next run, or None to use the task's backoff.
+        reported: Whether middleware in a child process has sent the error to an error tracker.
+    """
+
+    failure: Failure
+    action: Literal["retry", "snooze", "rest", "dead"] = "retry"
+    status: Status = Status.FAILED
+    delay_ms: int | None = None
+    reported: bool = False
+
+
+class NonRetryable(BaseException):
+    """A wrapper for an exception that the task's options exclude from retries.
+
+    Attributes:
+        error: The exception that the task raised.
+        status: The status of the run.
+    """
+
+    def __init__(self, error: Exception, status: Status) -> None:
+        super().__init__(str(status))
+        self.error = error
+        self.status = status
+
+
+CallResult = Outcome | Raised
+"""The result of a task call. An `Outcome` here always means success."""
+ResultOrAwaitable = CallResult | Awaitable[Any]
+"""The result of calling a plain function, which returns an awaitable if it wraps a coroutine function."""
+
+
+def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
+    """Decode the arguments, call a plain function and encode its result. Never raise.
+
+    If the function returns an awaitable, return that unchanged.
+    """
+    values = decode_params(params)
+    if isinstance(values, Raised):
+        return values
+    try:
+        value = call(values)
+    except BaseException as error:
+        return result_from_exception(error)
+    return value if hasattr(value, "__await__") else result_from_value(value, result_max_bytes)
+
+
+def decode_params(params: bytes) -> dict[str, Any] | Raised:
+    """Decode a run's arguments. If they are invalid, dead-letter the job, because a retry would not help."""
+    try:
+        values = decode(params)
+    except ParamsInvalid as error:
+        return Raised(failure_from_exception(error), "dead")
+    if not isinstance(values, dict):
+        return Raised(Failure("ParamsInvalid", f"params are a {type(values).__name__}, not a dict"), "dead")
+    return values  # pyright: ignore[reportUnknownVariableType]  # the keys are parameter names
+
+
+def result_from_value(value: object, result_max_bytes: int) -> CallResult:
+    """Encode a task's return value.
+
+    If it cannot be encoded or is too large, the job still succeeds, because its work is done. The outcome then has a
+    failure in place of the value.
+    """
+    if value is None:
+        return SUCCEEDED
+    try:
+        result = encode(value, "result")
+    except Exception as error:
+        return replace(SUCCEEDED, failure=Failure(type(error).__name__, str(error)))
+    if len(result) > result_max_bytes:
+        text = (
+            f"the result has {len(result)} bytes, more than the {result_max_bytes} allowed: "
+            "store it elsewhere and return its key"
+        )
+        return replace(SUCCEEDED, failure=Failure("ResultTooLarge", text))
+    return Outcome(Status.SUCCEEDED, result)
+
+
+def result_from_exception(error: BaseException) -> Raised:
+    """Convert an exception from a task into a result, honoring `Retry`, `Snooze` and `Discard`."""
+    if isinstance(error, NonRetryable):
+        return Raised(failure_from_exception(error.error), "dead", error.status)
+    try:
+        if isinstance(error, Retry):
+            return Raised(
+                failure_from_exception(error), delay_ms=None if error.run_in is None else delay_to_ms(error.run_in)
+            )
+        if isinstance(error, Snooze):
+            action: Literal["snooze", "rest"] = "rest" if isinstance(error, TooMany) else "snooze"
+            return Raised(failure_from_exception(error), action, delay_ms=delay_to_ms(error.run_in))
+    except ValueError as invalid_delay:
+        return Raised(
+            Failure(type(error).__name__, str(invalid_delay), failure_from_exception(error).traceback), "dead"
+        )
+    if isinstance(error, ParamsUnfit):
+        return Raised(Failure("ParamsInvalid", str(error)), "dead")
+    if isinstance(error, Discard):
+        return Raised(failure_from_exception(error), "dead", Status.DISCARDED)
+    return Raised(failure_from_exception(error))
+
+
+def delay_to_ms(run_in: float | timedelta) -> int:
+    """Convert the `run_in` of a `Retry` or `Snooze` to milliseconds, rounding up.
+
+    Raises:
+        ValueError: The value is not a duration, is negative, or exceeds ten years.
+    """
+    if isinstance(run_in, timedelta):
+        delay_ms = -(-run_in // timedelta(milliseconds=1))
+    elif isinstance(run_in, bool) or not isinstance(run_in, int | float) or not math.isfinite(run_in):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
+        raise ValueError(f"run_in={run_in!r} is not a duration: give seconds as a number, or a timedelta")
+    else:
+        # Round to six digits first, so that floating-point error does not add a millisecond.
+        delay_ms = math.ceil(round(min(max(run_in, -1), DURATION_MAX_MS) * 1000, 6))
+    if not 0 <= delay_ms <= DURATION_MAX_MS:
+        raise ValueError(f"run_in={run_in!r} must be between 0 and ten years")
+    return delay_ms
