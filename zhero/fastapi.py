@@ -39,9 +39,10 @@ from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning,
 from .logger import LOG
 from .tasks.decorator import task
 from .tasks.function_names import function_name
+from .tasks.internals import internals
 from .tasks.loader import load
 from .tasks.prepared import PreparedJob
-from .tasks.task import Task, internals
+from .tasks.task import Task
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 

@@ -38,9 +38,10 @@ from .core.schema.requests import (
 from .core.schema.values import NO_JOB, Incarnation, JobId, JobInfo, Queue, SortKey, format_job_id, parse_job_id
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
 from .planning import ScheduleApi
+from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
-from .tasks.task import Task, internals
+from .tasks.task import Task
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 from .views.refusals import error_from_refusal
 

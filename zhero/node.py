@@ -46,13 +46,15 @@ from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .tasks.decorator import task
 from .tasks.from_clients import validate_client_call
+from .tasks.internals import internals
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.origin import Draft
 from .tasks.plans import RuntimeSchedule
+from .tasks.running_nodes import running_nodes
 from .tasks.starts import bind_limits, permit_tasks_for
-from .tasks.task import Task, internals, running_nodes
+from .tasks.task import Task
 from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
 from .views.models import MemberView
 

@@ -27,9 +27,9 @@ from .errors import Bug, JobNotFound, NoMajority, NotAccepted, ParamsInvalid, Qu
 from .logger import LOG
 from .runtime.cron import in_zone, parse_expression, parse_zone, split_zone
 from .tasks import options
+from .tasks.internals import internals
 from .tasks.job import Channel, Job, JobOptions, encode_params, enqueue_encoded
 from .tasks.plans import RuntimeSchedule
-from .tasks.task import internals
 from .views.models import to_json_value
 from .views.refusals import error_from_refusal
 

@@ -18,8 +18,10 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from .errors import TaskInvalid
 from .logger import LOG
 from .settings.process_kind import is_test
+from .tasks.internals import internals
 from .tasks.prepared import PreparedJob
-from .tasks.task import Task, internals, running_nodes
+from .tasks.running_nodes import running_nodes
+from .tasks.task import Task
 from .testing import TestNode
 
 if TYPE_CHECKING:

@@ -22,9 +22,11 @@ from ..core.schema.values import NO_JOB, WORKFLOW_TASK, StepInput, StepSpec, key
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
 from .function_task import FunctionTask
+from .internals import internals
 from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
 from .middleware import run_enqueue_hooks
-from .task import Async, HasRun, Task, default_node, internals
+from .running_nodes import default_node
+from .task import Async, HasRun, Task
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

@@ -14,7 +14,8 @@ from ..codec.values import decode, encode
 from ..core.schema.requests import Enqueue, PauseJobs
 from ..core.schema.values import SCHEDULE_TASK, JobId
 from ..errors import ParamsInvalid
-from .task import Task, internals
+from .internals import internals
+from .task import Task
 
 
 def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:

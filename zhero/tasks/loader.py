@@ -28,7 +28,8 @@ from ..core.lazy_dataclass import dataclass
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from ..logger import LOG
 from .decorator import DICT_FORM_FIELDS, task_from
-from .task import Task, internals
+from .internals import internals
+from .task import Task
 
 FileStamp = tuple[int, int]
 """A file's modification time in nanoseconds and its size. A different stamp means that the file has changed."""

@@ -13,8 +13,9 @@ from ..core.schema.requests import Refusal, Refused
 from ..errors import JobNotFound, ParamsInvalid
 from ..views.refusals import error_from_refusal
 from . import options
+from .internals import internals
 from .job import Channel, Job, encode_params, enqueue_encoded
-from .task import Task, internals
+from .task import Task
 
 _DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id")
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster

@@ -7,8 +7,9 @@ from typing import Any
 
 from ..codec.values import encode
 from ..errors import NotBound
+from .internals import internals
 from .job import Channel, Job, encode_params, enqueue_encoded, enqueue_encoded_soon
-from .task import Task, internals
+from .task import Task
 
 
 class PreparedJob:

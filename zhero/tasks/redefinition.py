@@ -14,7 +14,8 @@ from types import FunctionType
 from typing import Any, Protocol, runtime_checkable
 
 from ..logger import LOG
-from .task import Task, running_nodes
+from .running_nodes import running_nodes
+from .task import Task
 
 _log = LOG
 

@@ -12,8 +12,8 @@ from ..dead_letters import for_each_dead_letter
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
 from ..logger import LOG
+from ..tasks.internals import internals
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
-from ..tasks.task import internals
 from ..views.log import sanitize_untrusted
 
 IDS_MAX_COUNT = 1_000

@@ -14,7 +14,8 @@ from ..errors import Bug, JobFailed, JobNotFound, TaskNotFound
 from ..hub import Hub
 from ..node import Node
 from ..runtime.cron import describe
-from ..tasks.task import Task, internals
+from ..tasks.internals import internals
+from ..tasks.task import Task
 from ..views.models import ClusterView, JobView, JobViews, PlanView
 from ..views.refusals import error_from_refusal
 from .cutting import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate

@@ -16,7 +16,7 @@ from ..hub import Hub
 from ..logger import LOG
 from ..node import Node
 from ..runtime.blocking import in_thread
-from ..tasks.task import running_nodes
+from ..tasks.running_nodes import running_nodes
 from . import actions, screens
 from .guard import Allow, Guard, ReadOnly, Visitor, csrf_error, password_check
 from .messages import Request, Response, json_response, text_response

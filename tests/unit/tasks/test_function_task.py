@@ -18,7 +18,8 @@ from zhero.codec.values import decode
 from zhero.errors import ParamsInvalid, TaskDuplicate, TaskInvalid
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.loader import load
-from zhero.tasks.task import Task, running_nodes
+from zhero.tasks.running_nodes import running_nodes
+from zhero.tasks.task import Task
 
 from ..hub import FakeHub
 

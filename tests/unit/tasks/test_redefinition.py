@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from zhero.tasks.decorator import task
-from zhero.tasks.task import Task, running_nodes
+from zhero.tasks.running_nodes import running_nodes
+from zhero.tasks.task import Task
 
 from ..hub import FakeHub
 

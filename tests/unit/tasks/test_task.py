@@ -18,7 +18,8 @@ from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.child import find_function
 from zhero.runtime.execution.context import RUNNING, RunningJob
 from zhero.tasks.decorator import task, task_from
-from zhero.tasks.task import Task, running_nodes
+from zhero.tasks.running_nodes import running_nodes
+from zhero.tasks.task import Task
 
 from ..hub import FakeHub
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import zhero
-from zhero.tasks.task import TaskInternals
+from zhero.tasks.internals import TaskInternals
 from zhero.testing import TestNode
 
 

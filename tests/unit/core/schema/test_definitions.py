@@ -13,7 +13,7 @@ from zhero.core.schema.definitions import Definition, parse_definition
 from zhero.core.schema.facts import TaskMixed
 from zhero.core.schema.requests import Enqueue
 from zhero.core.schema.values import TaskSpec
-from zhero.tasks.task import internals
+from zhero.tasks.internals import internals
 
 OLD = Definition("shop.tasks:send", "tasks.py", "1", required=("to",), has_signature=True)
 NEW = OLD._replace(digest="2", optional=("colour",))

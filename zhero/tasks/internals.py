@@ -1,0 +1,436 @@
+"""The internal half of `Task`: its state, the conversion of arguments, and the handler that executors run.
+
+Applications do not use this module. The public API is in `task.py`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Generic, Literal, Self, TypeVar, cast
+
+from ..codec.values import decode, encode
+from ..core.schema.definitions import Definition as Code
+from ..core.schema.values import TaskSpec, UniqueRule
+from ..errors import ParamsInvalid, TaskInvalid
+from ..logger import LOG
+from ..runtime.cron import split_zone
+from ..runtime.execution.handlers import Handler, TaskSource
+from ..views.redaction import HIDDEN, Redactor
+from . import options
+from .failures import with_retry_policy
+from .function_names import function_name, identify_code
+from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
+from .inline import run_inline
+from .job import NO_OPTIONS, Channel, Job, JobOptions
+from .limits import with_param_limits
+from .middleware import MiddlewareLike, enqueue_middleware, with_middleware
+from .options import Executor, TaskDefinition
+from .running_nodes import BIND_HINT, default_node
+from .signature import Signature
+from .unique import parse_unique as read_unique
+from .unique import with_defaults
+
+
+def internals(task: TaskInternals) -> TaskInternals:
+    """Return the object that holds a task's state, on which zhero calls the methods of `TaskInternals`.
+
+    An instance of a user's subclass may define any attribute, so its state lives in a separate, plain `Task`.
+    A task made from a function holds its own state.
+    """
+    return task.__zhero__ or task
+
+
+R = TypeVar("R")
+
+
+class _OverridableProperty(Generic[R]):
+    """A read-only property that an instance can override by assigning an attribute of the same name."""
+
+    def __init__(self, getter: Callable[[Any], R]) -> None:
+        self._getter = getter
+        self.__doc__ = getter.__doc__
+
+    def __get__(self, task: object, owner: type | None = None) -> R:
+        return cast("R", self) if task is None else self._getter(task)
+
+
+class TaskInternals:
+    """The state of a task, and the methods that nodes, clients and integrations call on it.
+
+    `Task` inherits from this class and adds the public API. Call these methods on `internals(task)`, because a user's
+    subclass of `Task` may define attributes with the same names.
+    """
+
+    name: str
+    description: str
+    function_name: str
+
+    __zhero__: TaskInternals | None = None  # See `internals`.
+    _instance: TaskInternals | None = None  # The inverse of `__zhero__`: the instance whose state this object holds.
+    _definition: TaskDefinition
+    _signature: Signature
+    _function: Callable[..., Any]
+    _declaration: Any
+    _mode: Literal["async", "thread", "process"]
+    _hub: Channel | None = None
+    _job_options: JobOptions = NO_OPTIONS
+
+    @_OverridableProperty
+    def spec(self) -> TaskSpec:
+        """The description of this task that is sent to the other members."""
+        task = internals(self)
+        spec = with_param_limits(task._definition.spec, task._signature)
+        return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
+
+    @_OverridableProperty
+    def definition(self) -> TaskDefinition:
+        """The parsed options. Only copies made by `options` and `on` share this object."""
+        return internals(self)._definition
+
+    @_OverridableProperty
+    def job_options(self) -> JobOptions:
+        """The options for the jobs of this task, including those set with `options`."""
+        return internals(self)._job_options
+
+    @_OverridableProperty
+    def is_async(self) -> bool:
+        """True if the task's function is a coroutine function."""
+        return is_coroutine_function(internals(self)._function)
+
+    def params_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Bind the arguments of a call to parameter names, and convert their values to plain data.
+
+        Raises:
+            ParamsInvalid: The arguments do not match the function.
+        """
+        task = internals(self)
+        return task._signature.params_of(task.name, args, dict(kwargs))
+
+    def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Check a dict of arguments against the function, and convert its values to plain data.
+
+        Raises:
+            ParamsInvalid: The arguments do not match the function.
+        """
+        task = internals(self)
+        task._signature.check(task.name, params)
+        adapter = task._signature.adapter
+        return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
+
+    def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Check the arguments of several jobs against the function, and convert their values to plain data."""
+        task = internals(self)
+        return task._signature.dump_batch(task.name, batch)
+
+    def bound_params(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Bind the arguments of a call to parameter names, without converting their values.
+
+        Raises:
+            ParamsInvalid: The arguments do not match the function.
+        """
+        task = internals(self)
+        return task._signature.bind(task.name, args, dict(kwargs))
+
+    def sent_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Convert argument values to plain data, without checking that all required arguments are present.
+
+        Raises:
+            ParamsInvalid: A value does not match its annotation.
+        """
+        task = internals(self)
+        adapter = task._signature.adapter
+        with task.redacting_errors(params):
+            return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
+
+    def first_param(self) -> str:
+        """Return the name of the function's first positional parameter.
+
+        Raises:
+            ParamsInvalid: The function has no positional parameter.
+        """
+        task = internals(self)
+        name = task._signature.first
+        if not name:
+            raise ParamsInvalid(f"task {task.name}: flow.map needs a function with a positional parameter")
+        return name
+
+    def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Check the arguments that select the jobs to pause, and convert their values to plain data.
+
+        Raises:
+            ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
+        """
+        task = internals(self)
+        unknown = task._signature.describe_unknown([*params])
+        if unknown is not None:
+            raise ParamsInvalid(f"task {task.name}: {unknown}")
+        task.refuse_sensitive(params, "a pause")
+        adapter = task._signature.adapter
+        return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
+
+    def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
+        """Raise `ParamsInvalid` if any of the arguments is sensitive.
+
+        Args:
+            params: The arguments to check.
+            shown: The object that would display them, such as "a schedule", for the error message.
+        """
+        task = internals(self)
+        hidden = next((name for name in params if name in task._definition.spec.sensitive), None)
+        if hidden is not None:
+            raise ParamsInvalid(
+                f"task {task.name}: {hidden} is sensitive, and the arguments of {shown} are displayed: remove it"
+            )
+
+    def described_params(self) -> dict[str, tuple[str, str | None]]:
+        """Return the annotation and the default of each parameter as display text. A default of None means required."""
+        task = internals(self)
+        hidden = task._definition.spec.sensitive
+        described = task._signature.adapter.describe_params().items()
+        return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
+
+    def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
+        """Return `params` together with the command-line values in `texts`, parsed by the function's annotations."""
+        task = internals(self)
+        return task._signature.read_typed(task.name, params, texts)
+
+    def typed(self, jobs: list[Job[Any]]) -> list[Job[Any]]:
+        """Make the job handles convert their results to the function's return type, and return the handles."""
+        load = internals(self)._signature.adapter.result_loader()
+        if load is not None:
+            for job in jobs:
+                job.load = load
+        return jobs
+
+    def call(self, params: dict[str, Any], api: Any) -> Any:
+        """Call the function with decoded arguments, without middleware. `api` is the node, if the function takes it."""
+        task = internals(self)
+        return task._signature.make_caller(task._function, api)(params)
+
+    def __zhero_call__(self, params: dict[str, Any], api: Any) -> Any:
+        """Run a job in a child process, with the task's middleware and retry policy."""
+        task = internals(self)
+        definition, runner = task._definition, task._signature.make_runner(task._function, api)
+        return with_retry_policy(with_middleware(runner, definition.middleware), definition)(params)
+
+    def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
+        """Build the `Handler` with which an executor runs jobs of this task.
+
+        Args:
+            api: The node, which is passed to a function that takes it.
+            middleware: The node's middleware. It is not applied in child processes.
+        """
+        task = internals(self)
+        definition, runner = task._definition, task._signature.make_runner(task._function, api)
+        return Handler(
+            task.name,
+            task._mode,
+            with_retry_policy(with_middleware(runner, (*middleware, *definition.middleware)), definition),
+            definition.timeout_ms,
+            definition.retries,
+            definition.backoff,
+            task._source() if task._mode == "process" else None,
+            definition.spec.sensitive,
+            split_zone(definition.spec.cron)[1],
+        )
+
+    def is_same(self, other: TaskInternals) -> bool:
+        """Return whether both objects are the same task, counting copies made by `options` or `on`."""
+        task = internals(self)
+        other = internals(other)
+        return task._definition is other._definition and task._function == other._function
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state to pickle: the instance attributes and job options, which the class cannot recreate."""
+        attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
+        return {**attributes, "__zhero__": internals(self)._job_options}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        attributes = dict(state)
+        task = internals(self)
+        task._job_options = attributes.pop("__zhero__", task._job_options)
+        self.__dict__.update(attributes)
+
+    # --- private ------------------------------------------------------------------------------------------------------
+
+    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
+        """Validate the function against the options, and store both.
+
+        Args:
+            definition: The parsed options.
+            function: The function to run, already bound if it is a method.
+            declaration: The function or class as it is declared in its module.
+            label: How error messages refer to the task.
+        """
+        try:
+            self._signature = Signature(function)
+        except ValueError as error:
+            raise TaskInvalid(f"{label}: run: {error}") from None
+        if is_generator_function(function):
+            raise TaskInvalid(f"{label}: run: a generator cannot be a task; return a list instead of yielding")
+        unknown = self._signature.describe_unknown(definition.spec.sensitive)
+        if unknown is not None:
+            raise TaskInvalid(f"{label}: sensitive={definition.spec.sensitive!r}: {unknown}")
+        self._signature.adapter.sensitive = definition.spec.sensitive
+        unknown_key = (
+            None if definition.spec.unique is None else self._signature.describe_unknown(definition.spec.unique.by)
+        )
+        if unknown_key is not None:
+            raise TaskInvalid(f"{label}: unique: {unknown_key}")
+        with_param_limits(definition.spec, self._signature, is_final=False)
+        self.function_name = function_name(declaration)
+        code = Code(self.function_name, *identify_code(function), definition.spec.version)
+        self._job_options = JobOptions(
+            function=self.function_name,
+            around=enqueue_middleware(definition.middleware),
+            definition=self._signature.add_parameters_to(code).text,
+        )
+        self._definition = definition
+        self._function = function
+        self._declaration = declaration
+        self._mode = self._resolve_executor(definition.executor, label)
+        self.name = definition.spec.name
+        self.description = definition.description or summary_of(declaration)
+        unsendable_type = self._signature.adapter.unserializable_result_type()
+        if unsendable_type is not None:
+            LOG.warning(
+                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data",
+                label,
+                unsendable_type,
+            )
+
+    def _unique_rule(self, value: object) -> UniqueRule:
+        """Parse the `unique` argument of `Task.options`.
+
+        Raises:
+            ParamsInvalid: The value is not a valid deduplication rule for this task.
+        """
+        try:
+            rule = read_unique(value, options.duration_ms)
+            if rule is None:
+                raise ValueError("expected True, parameter names or a zhero.Unique")
+            unknown = self._signature.describe_unknown(rule.by)
+            if unknown is not None:
+                raise ValueError(unknown)
+        except ValueError as error:
+            raise ParamsInvalid(f"task {self.name}: unique={value!r}: {error}") from None
+        if self._definition.spec.is_periodic:
+            raise ParamsInvalid(f"task {self.name}: a periodic task already has only one pending run: remove unique")
+        return with_defaults(rule, self._signature)
+
+    def _resolve_executor(self, executor: Executor, label: str) -> Literal["async", "thread", "process"]:
+        label = f"{label}: executor={executor!r}"
+        if executor == "auto":
+            return "async" if self.is_async else "thread"
+        if executor == "async" and not wraps_coroutine_function(self._function):
+            raise TaskInvalid(
+                f"{label}: a plain function would block the event loop; use 'thread', or write `async def`"
+            )
+        if executor == "thread" and self.is_async:
+            raise TaskInvalid(
+                f"{label}: a coroutine function cannot run in a thread; use 'async' or 'process', or write `def`"
+            )
+        if executor == "process":
+            if self._signature.takes_api:
+                raise TaskInvalid(f"{label}: a child process has no node, so the function cannot take api")
+            if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
+                raise TaskInvalid(
+                    f"{label}: a child process must import the task: define it at the top level of a module"
+                )
+        return executor
+
+    def _attach(self, instance: TaskInternals) -> None:
+        """Hold the state of an instance of a subclass, and make the instance's `run` check and copy its arguments."""
+        self._instance = instance
+        instance.__dict__.update(
+            __zhero__=self, run=functools.wraps(self._function)(functools.partial(self._run_inline))
+        )
+
+    def _clone(self) -> Self:
+        clone = object.__new__(type(self))
+        clone.__dict__ = self.__dict__.copy()
+        if self._instance is not None:
+            instance = object.__new__(type(self._instance))
+            instance.__dict__ = self._instance.__dict__.copy()
+            clone._attach(instance)
+        return clone
+
+    def _run_inline(self, *args: Any, **kwargs: Any) -> Any:
+        api = None
+        if self._signature.takes_api:
+            # the caller passed `api` explicitly, as the signature of `run` suggests
+            if args and hasattr(args[0], "log"):
+                api, args = args[0], args[1:]
+            else:
+                api = self._node()
+        params = self._signature.params_of(self.name, args, kwargs)
+        with self.redacting_errors(params):
+            try:
+                data = encode(params, "params")
+                copy = decode(data)
+            except ParamsInvalid as error:
+                raise ParamsInvalid(f"task {self.name}: {error}") from error
+        sensitive = self._definition.spec.sensitive
+        return run_inline(lambda: self.call(copy, api), self.name, data, api or self._hub, sensitive)
+
+    @contextlib.contextmanager
+    def redacting_errors(self, *batch: Mapping[str, Any]) -> Generator[None]:
+        """Redact the values of sensitive arguments from any `ParamsInvalid` that the block raises."""
+        task = internals(self)
+        try:
+            yield
+        except ParamsInvalid as error:
+            if not task._definition.spec.sensitive:
+                raise
+            raise task._redact_error(error, *batch) from None
+
+    def _redact_error(self, error: ParamsInvalid, *batch: Mapping[str, Any]) -> ParamsInvalid:
+        """Return a copy of the error without the values of sensitive arguments."""
+        sensitive = self._definition.spec.sensitive
+        values = {name: [params[name] for params in batch if name in params] for name in sensitive}
+        return ParamsInvalid(Redactor(values, sensitive).redact(str(error)))
+
+    def _node(self) -> Channel:
+        return self._hub or default_node(f"task {self.name}", BIND_HINT)
+
+    def _source(self) -> TaskSource:
+        """Return the module and attribute from which a child process imports this task."""
+        module = sys.modules.get(self._declaration.__module__)
+        task = self if self._instance is None else self._instance
+        names = [name for name, value in vars(module).items() if value is task] if module is not None else []
+        is_bound_method = inspect.ismethod(self._function) and not isinstance(self._declaration, type)
+        previous = getattr(module, self._declaration.__qualname__, None)
+        if (
+            not names
+            and not is_bound_method
+            and isinstance(previous, TaskInternals)
+            and internals(previous)._declaration is not self._declaration
+        ):
+            # The task is being redefined, and the module will bind this name to it next.
+            names = [self._declaration.__qualname__]
+        if not names and is_bound_method:
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the task "
+                f"at the top level of {self._declaration.__module__}, as in `{self.name} = obj.{self._declaration.__name__}`"
+            )
+        if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': a child process can import only the plain function, which "
+                "takes `params`; decorate it with @zhero.task, or give it named parameters"
+            )
+        if (
+            not names
+            and (self._definition.retry_on or self._definition.discard_on or self._definition.middleware)
+            and not isinstance(self._declaration, type)
+        ):
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': a child process can import only the plain function, without "
+                "retry_on, discard_on and middleware; decorate it with @zhero.task"
+            )
+        attribute = names[0] if names else self._declaration.__qualname__
+        return TaskSource(self._declaration.__module__, getattr(module, "__file__", None), attribute, self.name)

@@ -1,0 +1,37 @@
+"""The registry of the nodes that are running in this process, and the choice of the default node for an enqueue."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from ..errors import NotBound
+from ..runtime.execution.context import RUNNING
+from .job import Channel
+
+BIND_HINT = "task.on(node).enqueue(...)"
+"""How to choose a node explicitly, for error messages."""
+
+running_nodes: list[Channel] = []
+"""The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
+
+
+def default_node(subject: str, hint: str) -> Channel:
+    """Return the node of the current job or, outside a job, the only node that is running in this process.
+
+    Args:
+        subject: The task or workflow being enqueued, for the error message.
+        hint: Code that chooses a node explicitly, for the error message.
+
+    Raises:
+        NotBound: No node is running in this process, or several are.
+    """
+    running = RUNNING.get(None)
+    if running is not None and running.node is not None:
+        return cast("Channel", running.node)
+    if len(running_nodes) == 1:
+        return running_nodes[0]
+    if running_nodes:
+        problem = f"{len(running_nodes)} nodes are running in this process; choose one"
+    else:
+        problem = "no node is running in this process; start one (`async with zhero.Node(tasks=...)`) or use a client"
+    raise NotBound(f"{subject}: {problem}: {hint}")
