@@ -42,8 +42,9 @@ from zhero.cluster.directory import parse_endpoint
 from zhero.codec import frames as wire
 from zhero.core.limits import PROFILES, Profile
 from zhero.core.schema.gossip import Heartbeat
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Incarnation, NodeId
 from zhero.sim.judges.members import find_disagreement
 from zhero.sim.scene import Scenario
 from zhero.sim.world import Simulation

@@ -35,6 +35,7 @@ from .cluster.identity import new_id
 from .cluster.secrets import PLAIN, Keyring
 from .codec import frames as wire
 from .core.lazy_dataclass import dataclass
+from .core.schema.members import Incarnation
 from .core.schema.messages import Frame, Message, Rejected
 from .core.schema.requests import (
     NOTIFICATION_REF,
@@ -62,7 +63,7 @@ from .core.schema.requests import (
     StopTask,
     Welcome,
 )
-from .core.schema.values import Incarnation, JobInfo
+from .core.schema.values import JobInfo
 from .errors import NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
 from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter

@@ -14,6 +14,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from .codec.values import encode
 from .core.limits import NUMBER_MAX
+from .core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
+from .core.schema.members import Incarnation
 from .core.schema.requests import (
     ActionResult,
     Answer,
@@ -35,7 +37,7 @@ from .core.schema.requests import (
     Stats,
     StopTask,
 )
-from .core.schema.values import NO_JOB, Incarnation, JobId, JobInfo, Queue, SortKey, format_job_id, parse_job_id
+from .core.schema.values import JobInfo, Queue, SortKey
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
 from .planning import ScheduleApi
 from .tasks.internals import internals

@@ -27,7 +27,9 @@ from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
 from .core.schema.facts import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
 from .core.schema.requests import Answer, Call
-from .core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
+from .core.schema.schedules import SCHEDULE_TASK
+from .core.schema.values import TaskSpec
+from .core.schema.workflows import WORKFLOW_TASK
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .hub import Hub
 from .logger import LOG

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, cast
 from .codec.values import decode
 from .core.lazy_dataclass import dataclass
 from .core.limits import PRIORITY_MAX
+from .core.schema.ids import NO_JOB, JobId
+from .core.schema.payloads import NO_PARAMS
 from .core.schema.requests import (
     Accepted,
     ActionResult,
@@ -22,7 +24,8 @@ from .core.schema.requests import (
     Refusal,
     Refused,
 )
-from .core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobInfo, JobState
+from .core.schema.schedules import SCHEDULE_TASK
+from .core.schema.values import JobInfo, JobState
 from .errors import Bug, JobNotFound, NoMajority, NotAccepted, ParamsInvalid, QueueFull, Snooze, TaskNotFound
 from .logger import LOG
 from .runtime.cron import in_zone, parse_expression, parse_zone, split_zone

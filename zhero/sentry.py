@@ -24,7 +24,8 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
-from .core.schema.values import SCHEDULE_TASK, Status
+from .core.schema.schedules import SCHEDULE_TASK
+from .core.schema.values import Status
 from .errors import Signal
 from .runtime.cron import split_zone
 from .runtime.execution.context import RUNNING, Context, RunningJob, current

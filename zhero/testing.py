@@ -23,8 +23,10 @@ from typing import Any, TypeVar
 from .cluster.identity import new_id
 from .cluster.secrets import generate
 from .core.limits import DURATION_MAX_MS
+from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue
-from .core.schema.values import TaskSpec, deadline_after, display_id
+from .core.schema.timestamps import deadline_after
+from .core.schema.values import TaskSpec
 from .errors import TaskNotFound
 from .node import Node
 from .runtime.clock import Clock

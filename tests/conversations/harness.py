@@ -46,7 +46,10 @@ from zhero.core.schema.facts import (
     TaskScheduled,
     TaskUnscheduled,
 )
+from zhero.core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, keyed_id, occurrence_id
+from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.messages import Frame
+from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
 from zhero.core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -77,26 +80,7 @@ from zhero.core.schema.requests import (
     Stats,
     StopTask,
 )
-from zhero.core.schema.values import (
-    ENCODED_NONE,
-    NO_JOB,
-    NO_PARAMS,
-    Disposition,
-    Failure,
-    Incarnation,
-    JobId,
-    JobInfo,
-    MemberInfo,
-    NodeId,
-    Outcome,
-    Run,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-    keyed_id,
-    occurrence_id,
-)
+from zhero.core.schema.values import Disposition, Failure, JobInfo, Outcome, Run, RunReport, Status, TaskSpec
 
 START_MS = 1_000_000
 ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, "0")

@@ -21,22 +21,12 @@ from zhero.codec import values as codec
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send, Start
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.messages import Frame, Message
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import AbandonRequest, Accepted, AwaitResult, ClientRequest, Enqueue, Hello, Leave
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    Disposition,
-    Failure,
-    Incarnation,
-    JobId,
-    MemberInfo,
-    NodeId,
-    Outcome,
-    Run,
-    RunReport,
-    Status,
-    TaskSpec,
-)
+from zhero.core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.errors import (
     AlreadyQueued,
     JobFailed,

@@ -20,7 +20,7 @@ import pytest
 import zhero
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.cluster.seeds import REFRESH_INTERVAL_S
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 from zhero.views.events import MemberEventKind
 
 TIMEOUT_S = 30.0

@@ -18,9 +18,10 @@ from zhero.cli.main import main
 from zhero.cluster.identity import make_key_file, read_identity
 from zhero.cluster.secrets import Keyring
 from zhero.codec import frames as wire
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ClusterStatus, GetStatus, Hello
-from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import NotReached
 
 CLUSTER = "identity-test"

@@ -18,7 +18,8 @@ from typing import Any, Self
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.schema.values import Disposition, Header, JobId, Run, RunReport, Status, format_job_id
+from zhero.core.schema.ids import JobId, format_job_id
+from zhero.core.schema.values import Disposition, Header, Run, RunReport, Status
 from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.executor import Executor
 from zhero.runtime.execution.handlers import Handler, TaskSource

@@ -23,9 +23,10 @@ from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
 from zhero.codec import frames as wire
 from zhero.codec import values as codec
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ClientRequest, Enqueue, Hello, Leave
-from zhero.core.schema.values import Incarnation, JobId, NodeId
 from zhero.errors import NotReached
 from zhero.runtime.network.sockets import new_context
 

@@ -12,7 +12,7 @@ import zhero
 from zhero.cluster import seeds
 from zhero.cluster.directory import NodeEntry
 from zhero.cluster.meeting import LocalDiscovery
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 
 PATIENCE_S = 30.0
 LONG_S = 10 * PATIENCE_S

@@ -19,7 +19,7 @@ from uuid import UUID
 import pytest
 
 import zhero
-from zhero.core.schema.values import format_job_id
+from zhero.core.schema.ids import format_job_id
 from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_from_shell
 
 TIMEOUT_S = 30

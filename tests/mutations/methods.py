@@ -30,9 +30,10 @@ from zhero.core.membership.swim import Swim
 from zhero.core.replication.home import ShardLog
 from zhero.core.schema.entries import Assigned, DeadLetterRemoved, ScheduleSet
 from zhero.core.schema.facts import DeathCause
+from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import Accepted, ActionResult
-from zhero.core.schema.values import SUCCEEDED, MemberState, MemberUpdate, ProbeResult
+from zhero.core.schema.values import SUCCEEDED
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

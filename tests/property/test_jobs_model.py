@@ -17,6 +17,8 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
+from zhero.core.schema.ids import NO_JOB, JobId, child_job_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -29,7 +31,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_JOB, NO_PARAMS, Disposition, JobId, JobState, TaskSpec, child_job_id
+from zhero.core.schema.values import Disposition, JobState, TaskSpec
 
 from ..conversations.harness import ME, Node
 from .searching import search_settings

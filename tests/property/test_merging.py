@@ -45,22 +45,10 @@ from zhero.core.schema.entries import (
     ScheduleSet,
     Unassigned,
 )
+from zhero.core.schema.ids import NO_JOB, JobId, NodeId, occurrence_id
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, ShardId
 from zhero.core.schema.records import BroadcastState, Chunk
-from zhero.core.schema.values import (
-    NO_JOB,
-    SUCCEEDED,
-    Header,
-    Incarnation,
-    JobId,
-    JobState,
-    MemberInfo,
-    MemberState,
-    NodeId,
-    Outcome,
-    ShardId,
-    Status,
-    occurrence_id,
-)
+from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 
 from .searching import search_settings
 

@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, multiple, precondition, rule
 
+from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
@@ -24,7 +25,6 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import JobId, keyed_id
 from zhero.sim.scene import Scenario
 from zhero.sim.story import InvariantViolation
 from zhero.sim.workload import ENQUEUED_TASKS, PERIODIC_TASKS

@@ -15,9 +15,10 @@ from msgpack import packb, unpackb
 from zhero.codec import frames as wire
 from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.schema.entries import Entry
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import AppendEntries, Frame
 from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
-from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 from .searching import search_settings
 

@@ -15,6 +15,7 @@ import pytest
 
 from zhero.core.engine import Engine
 from zhero.core.schema.effects import Caller, Effect, Outbox, Reply, Start
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -26,7 +27,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, JobId, Outcome, Run, RunReport, Status, TaskSpec
+from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.sim.processes.executor import SimExecutor
 from zhero.sim.processes.node import SimNode
 from zhero.sim.scene import Scenario

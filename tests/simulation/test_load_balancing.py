@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from tests.unit.cluster import ALL, TICK, Cluster, Peer, T, form_cluster
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import (
     AppendEntries,
     AssignJobs,
@@ -26,7 +27,7 @@ from zhero.core.schema.messages import (
     WorkAvailable,
 )
 from zhero.core.schema.requests import AwaitResult, JobResult
-from zhero.core.schema.values import JobId, Status, TaskSpec
+from zhero.core.schema.values import Status, TaskSpec
 
 URGENT = TaskSpec("urgent")
 FLOW_CONTROL = {WindowUpdate, NoWork, WorkAvailable, RecallJobs, CheckAssignments, ReturnJobs}

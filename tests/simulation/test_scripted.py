@@ -6,6 +6,7 @@ import pytest
 
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Start
+from zhero.core.schema.ids import IdSource, JobId, keyed_id
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -20,7 +21,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, IdSource, JobId, Run, TaskSpec, keyed_id
+from zhero.core.schema.values import Disposition, Run, TaskSpec
 from zhero.sim.workload import SimOptions, SimTask
 from zhero.sim.world import Simulation
 

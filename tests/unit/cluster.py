@@ -37,18 +37,15 @@ from zhero.core.schema.effects import (
 )
 from zhero.core.schema.facts import EngineEvent, PeerMisbehaved
 from zhero.core.schema.gossip import Heartbeat
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame, Message
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Answer, AwaitResult, Call, Enqueue, JobResult
 from zhero.core.schema.values import (
-    NO_PARAMS,
     SUCCEEDED,
     Disposition,
-    Incarnation,
-    JobId,
-    MemberInfo,
-    NodeId,
     Outcome,
-    ProbeResult,
     Run,
     RunReport,
     Status,

@@ -8,8 +8,8 @@ import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue
-from zhero.core.schema.values import JobId
 from zhero.tasks.job import Channel
 
 

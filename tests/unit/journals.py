@@ -11,8 +11,11 @@ from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Put
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.messages import SnapshotChunk, StartReplica
-from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, MemberInfo, NodeId, ShardId
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.values import Header
 from zhero.sim.surroundings.disk import SimDisk
 
 HEADER = Header("t", result_ttl_ms=3_600_000)

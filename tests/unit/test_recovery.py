@@ -19,8 +19,11 @@ from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Assigned, DeadLettered, Done, Imported, Put
 from zhero.core.schema.facts import DiskFailed, DiskFull, Recovered, TakeoverCompleted
+from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.journal import DiskFault
+from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.messages import AppendEntries, ShardMoved, SnapshotChunk, StartReplica
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import (
     Accepted,
@@ -34,19 +37,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    SUCCEEDED,
-    Header,
-    Incarnation,
-    JobId,
-    MemberInfo,
-    NodeId,
-    Outcome,
-    ShardId,
-    Status,
-    TaskSpec,
-)
+from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status, TaskSpec
 from zhero.sim.surroundings.disk import SimDisk
 
 DAILY = TaskSpec("daily", frequency_ms=240_000)  # An "hour" lasts 10 s here.

@@ -12,7 +12,9 @@ from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.facts import Degraded, PeerDied
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import AppendEntries, ReplicaAck, RunsFinished, SnapshotChunk, StartReplica
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
@@ -25,7 +27,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import NO_PARAMS, JobId, JobState, TaskSpec
+from zhero.core.schema.values import JobState, TaskSpec
 
 
 def backup_names(peer: Peer) -> list[str]:

@@ -21,9 +21,10 @@ from zhero.cluster.secrets import PLAIN, Keyring, generate, keys_of
 from zhero.codec import frames as wire
 from zhero.core.limits import FRAME_MAX_BYTES, LINK_FRAME_BYTES
 from zhero.core.schema.gossip import Heartbeat, Ping, Pong
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.messages import Frame, Message, Rejected
 from zhero.core.schema.requests import ClientRequest, Hello, StopTask
-from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import BindFailed
 from zhero.runtime.network import heartbeats as heartbeat_endpoint
 from zhero.runtime.network.connection import ClientConnection

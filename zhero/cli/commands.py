@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import cast
 
 from ..client import Client
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from ..dead_letters import for_each_dead_letter
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
 from ..runtime.journal.data_dir import unlocked_slots

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.values import ProbeResult
+from ..core.schema.members import ProbeResult
 from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint
 
 PROBE_TIMEOUT_S = 1.0

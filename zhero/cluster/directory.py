@@ -24,7 +24,7 @@ from typing import cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
 from .private_files import write_atomically
 

@@ -33,7 +33,7 @@ import zmq
 from zmq.utils import z85
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from ..errors import ConfigError
 from .private_files import write_new
 from .secrets import FILE_MAX_BYTES, ROOT_BYTES, Keyring, Keys

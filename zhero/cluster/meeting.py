@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
 from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
 from .secrets import Secret, keys_of, own_secret, refresh_key_file

@@ -35,7 +35,7 @@ import zmq
 from zmq.utils import z85
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from ..errors import ConfigError, RuntimeDirInvalid
 from .private_files import write_new
 from .text_files import decode_text

@@ -15,7 +15,7 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from random import Random
 
-from ..core.schema.values import NodeId
+from ..core.schema.ids import NodeId
 from .addresses import LOCAL_PROBE_TIMEOUT_S, check_vacant, resolve
 from .directory import NodeEntry, connectable_endpoint
 from .meeting import LocalDiscovery

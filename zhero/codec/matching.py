@@ -9,7 +9,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, cast
 
-from ..core.schema.values import UniqueRule
+from ..core.schema.constraints import UniqueRule
 from ..errors import ParamsInvalid
 from .values import decode, encode
 

@@ -32,7 +32,8 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, packb, unpackb
 
-from ..core.schema.values import SUCCEEDED, Header, JobId, NodeId, Outcome
+from ..core.schema.ids import JobId, NodeId
+from ..core.schema.values import SUCCEEDED, Header, Outcome
 from ..errors import Bug
 from . import encodings
 from .encodings import Encoding, WireInvalid, type_of

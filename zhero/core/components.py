@@ -38,7 +38,7 @@ from .replication.home import Replicator
 from .replication.log import LocalShards, ShardLog
 from .schema.effects import Outbox
 from .schema.facts import Rejoined
-from .schema.values import Incarnation, MemberInfo
+from .schema.members import Incarnation, MemberInfo
 
 
 class Components:

@@ -36,9 +36,10 @@ from .replication.home import Replicator
 from .replication.log import LocalShards, ShardLog
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
+from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
-from .schema.values import Incarnation, ShardId, earliest
+from .schema.timestamps import earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_IDLE_MS = 10_000

@@ -51,22 +51,14 @@ from .replication.log import LocalShards
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.facts import ReportIgnored
+from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
+from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId
 from .schema.messages import Frame
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
+from .schema.timestamps import earliest
 from .schema.validation import misbehavior_event
-from .schema.values import (
-    Incarnation,
-    JobId,
-    MemberInfo,
-    NodeId,
-    ProbeResult,
-    Progress,
-    RunReport,
-    ShardId,
-    TaskSpec,
-    earliest,
-)
+from .schema.values import Progress, RunReport, TaskSpec
 
 
 class Engine:

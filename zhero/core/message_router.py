@@ -10,6 +10,7 @@ from .components import Components
 from .limits import Limits
 from .schema.effects import PeerCaller
 from .schema.facts import PeerMisbehaved
+from .schema.members import Incarnation
 from .schema.messages import (
     AppendEntries,
     AssignJobs,
@@ -33,7 +34,6 @@ from .schema.messages import (
     WorkAvailable,
 )
 from .schema.requests import AbandonRequest, ClientRequest, Hello, Leave, PeerRequest, PeerResponse, Welcome
-from .schema.values import Incarnation
 
 _Handler = Callable[[Incarnation, Any, int], None]
 

@@ -35,8 +35,9 @@ from .replication.log import LocalShards, ShardLog
 from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined
 from .schema.facts import Recovered
+from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
-from .schema.values import NodeId, ShardId
+from .schema.members import ShardId
 
 
 class Recovery:

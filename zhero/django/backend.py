@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 
+from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
 from ..core.schema.requests import FindJob, JobList
-from ..core.schema.values import NO_JOB, format_job_id, parse_job_id
 from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
 from ..logger import LOG

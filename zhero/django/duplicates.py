@@ -6,7 +6,7 @@ the job turns out to be a duplicate (`unique`), a small *redirect job* takes tha
 
 from __future__ import annotations
 
-from ..core.schema.values import JobId
+from ..core.schema.ids import JobId
 from ..hub import Hub
 from ..tasks.decorator import task
 from ..tasks.job import JobOptions, enqueue_all

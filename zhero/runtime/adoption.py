@@ -29,8 +29,9 @@ from ..cluster.addresses import is_loopback
 from ..cluster.directory import format_endpoint, parse_endpoint
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.facts import DiskFailed, EngineEvent, IdentityTaken
+from ..core.schema.ids import NodeId
+from ..core.schema.members import MemberState
 from ..core.schema.requests import MemberStatus
-from ..core.schema.values import MemberState, NodeId
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from ..logger import LOG
 from .blocking import in_thread

@@ -37,7 +37,9 @@ from ..core.limits import Limits, Profile
 from ..core.schema.effects import Effect, Emit, Persist, Reply, Send, Start, Stop
 from ..core.schema.facts import EngineEvent
 from ..core.schema.gossip import Heartbeat
+from ..core.schema.ids import NodeId
 from ..core.schema.journal import DiskFault, JournalContents
+from ..core.schema.members import Incarnation, MemberState, ProbeResult
 from ..core.schema.messages import Frame, Message
 from ..core.schema.requests import (
     AbandonRequest,
@@ -53,7 +55,7 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
 )
-from ..core.schema.values import Incarnation, MemberState, NodeId, ProbeResult, TaskSpec
+from ..core.schema.values import TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from . import cron
 from .alarm import Alarm

@@ -38,7 +38,7 @@ from ..core.schema.facts import (
     TaskScheduled,
     TaskUnscheduled,
 )
-from ..core.schema.values import Incarnation
+from ..core.schema.members import Incarnation
 from ..views.failure_reports import JOB_FINISHED, report_finished
 from ..views.log import format_event, printable
 

@@ -40,9 +40,11 @@ from ..core.schema.facts import (
     PeerSuspected,
     SuspicionCleared,
 )
+from ..core.schema.ids import JobId
+from ..core.schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..core.schema.messages import Frame
 from ..core.schema.requests import AbandonRequest, Answer, Call, ClientResponse, JobList
-from ..core.schema.values import Header, Incarnation, JobId, MemberInfo, MemberUpdate, Run
+from ..core.schema.values import Header, Run
 from ..views.log import format_event
 
 _LIST_MAX_COUNT = 6

@@ -17,6 +17,9 @@ from typing import Any, Literal, cast
 
 from ..codec.values import encode
 from ..core.limits import DURATION_MAX_MS, Limits
+from ..core.schema.constraints import LimitSpec
+from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
+from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import (
     Accepted,
     Answer,
@@ -37,24 +40,8 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
-from ..core.schema.values import (
-    NO_JOB,
-    NO_PARAMS,
-    WORKFLOW_TASK,
-    Disposition,
-    Failure,
-    IdSource,
-    JobId,
-    JobState,
-    LimitSpec,
-    Outcome,
-    Run,
-    RunReport,
-    Status,
-    StepSpec,
-    TaskSpec,
-    keyed_id,
-)
+from ..core.schema.values import Disposition, Failure, JobState, Outcome, Run, RunReport, Status, TaskSpec
+from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 
 RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "discard"]
 

@@ -21,7 +21,8 @@ from typing import Literal
 
 from ..core.limits import PROFILES
 from ..core.schema.effects import Persist
-from ..core.schema.values import NodeId, Run, RunReport, TaskSpec
+from ..core.schema.ids import NodeId
+from ..core.schema.values import Run, RunReport, TaskSpec
 from .faults.faults import FaultInjector
 from .faults.outages import OutageInjector
 from .faults.settling import LivenessPhase

@@ -17,8 +17,9 @@ from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overl
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, STEPS_MAX_COUNT
+from ..core.schema.ids import NO_JOB, keyed_id
 from ..core.schema.requests import Enqueue, NewStep
-from ..core.schema.values import NO_JOB, WORKFLOW_TASK, StepInput, StepSpec, keyed_id
+from ..core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
 from .function_task import FunctionTask

@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Any, cast
 
 from ..codec.values import decode, encode
+from ..core.schema.ids import JobId
 from ..core.schema.requests import Enqueue, PauseJobs
-from ..core.schema.values import SCHEDULE_TASK, JobId
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import ParamsInvalid
 from .internals import internals
 from .task import Task

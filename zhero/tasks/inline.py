@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from ..core.schema.values import Header, IdSource, Run, display_id
+from ..core.schema.ids import IdSource, display_id
+from ..core.schema.values import Header, Run
 from ..runtime.execution.context import INLINE, Context, RunningJob
 
 

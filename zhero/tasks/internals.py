@@ -14,8 +14,9 @@ from dataclasses import replace
 from typing import Any, Generic, Literal, Self, TypeVar, cast
 
 from ..codec.values import decode, encode
+from ..core.schema.constraints import UniqueRule
 from ..core.schema.definitions import Definition as Code
-from ..core.schema.values import TaskSpec, UniqueRule
+from ..core.schema.values import TaskSpec
 from ..errors import ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..runtime.cron import split_zone

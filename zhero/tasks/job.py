@@ -22,6 +22,8 @@ from typing import Any, Generic, TypeVar, cast, overload
 from ..codec.values import decode, encode, encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, Limits
+from ..core.schema.constraints import UniqueRule
+from ..core.schema.ids import IdSource, JobId, display_id, format_job_id, keyed_id
 from ..core.schema.requests import (
     Accepted,
     ActionResult,
@@ -35,7 +37,7 @@ from ..core.schema.requests import (
     JobResult,
     Refused,
 )
-from ..core.schema.values import IdSource, JobId, Status, UniqueRule, display_id, format_job_id, keyed_id
+from ..core.schema.values import Status
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..logger import LOG
 from ..runtime.execution.context import RUNNING

@@ -20,8 +20,10 @@ from typing import Any, Protocol, cast
 from ..codec.function_adapter import FunctionAdapter
 from ..codec.values import encode
 from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT
-from ..core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
-from ..core.schema.values import LimitSpec as CoreLimit
+from ..core.schema.constraints import LimitSpec as CoreLimit
+from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.values import TaskSpec
+from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 

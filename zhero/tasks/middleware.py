@@ -15,8 +15,9 @@ from typing import Any, cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
+from ..core.schema.ids import format_job_id
+from ..core.schema.payloads import CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
-from ..core.schema.values import CarriedHeaders, carried_size, format_job_id
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import current
 

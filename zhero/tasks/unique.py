@@ -11,7 +11,7 @@ from ..codec.adapter import ParamsUnfit
 from ..codec.values import encode
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import UNIQUE_BY_MAX_COUNT
-from ..core.schema.values import DuplicatePolicy, UniqueRule
+from ..core.schema.constraints import DuplicatePolicy, UniqueRule
 from ..errors import ParamsInvalid
 from .signature import Signature
 

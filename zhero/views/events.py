@@ -14,7 +14,9 @@ from typing import Literal, Self
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema import facts
-from ..core.schema.values import Failure, JobId, MemberInfo, display_id
+from ..core.schema.ids import JobId, display_id
+from ..core.schema.members import MemberInfo
+from ..core.schema.values import Failure
 from ..runtime.cron import format_timestamp
 from .pauses import format_where
 

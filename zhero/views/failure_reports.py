@@ -14,7 +14,9 @@ from collections.abc import Callable
 from ..core.dispatch.graph import could_not_start
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.facts import JobFinished
-from ..core.schema.values import CarriedHeaders, Disposition, Failure, Run, RunReport, Status, display_id
+from ..core.schema.ids import display_id
+from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.values import Disposition, Failure, Run, RunReport, Status
 from ..logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"

@@ -50,7 +50,9 @@ from ..core.schema.facts import (
     TaskScheduled,
     TaskUnscheduled,
 )
-from ..core.schema.values import Failure, MemberInfo, Status, display_id, format_job_id
+from ..core.schema.ids import display_id, format_job_id
+from ..core.schema.members import MemberInfo
+from ..core.schema.values import Failure, Status
 from ..logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
 from .pauses import format_where

@@ -14,20 +14,12 @@ from typing import Any, Literal, Self, cast
 
 from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
+from ..core.schema.ids import NO_JOB, display_id, format_job_id
+from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
-from ..core.schema.values import (
-    CRON_FREQUENCY_MS,
-    FAR_FUTURE_MS,
-    NO_JOB,
-    QUEUE_BY_STATE,
-    Incarnation,
-    JobInfo,
-    MemberState,
-    Progress,
-    Scope,
-    display_id,
-    format_job_id,
-)
+from ..core.schema.schedules import CRON_FREQUENCY_MS
+from ..core.schema.values import QUEUE_BY_STATE, JobInfo, Progress, Scope
+from ..core.schema.workflows import FAR_FUTURE_MS
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .pauses import PauseView

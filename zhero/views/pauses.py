@@ -7,7 +7,8 @@ from typing import Any, Self, cast
 
 from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.values import NO_PARAMS, Pause
+from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.values import Pause
 from ..errors import ParamsInvalid
 from ..runtime.cron import in_zone
 from .redaction import safe_repr

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ..core.schema.ids import JobId, format_job_id, parse_job_id
 from ..core.schema.requests import Refusal, Refused
-from ..core.schema.values import JobId, format_job_id, parse_job_id
 from ..errors import (
     AlreadyQueued,
     JobNotFound,

@@ -12,8 +12,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from ..core.schema.members import Incarnation, MemberInfo, MemberState
 from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats, GetStatus, MemberStats, Refused, Stats
-from ..core.schema.values import QUEUE_BY_STATE, Incarnation, JobState, MemberInfo, MemberState
+from ..core.schema.values import QUEUE_BY_STATE, JobState
 from ..errors import Bug
 from ..hub import Hub
 from ..views.refusals import error_from_refusal

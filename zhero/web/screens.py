@@ -9,7 +9,7 @@ from typing import Any
 
 from ..client import Client
 from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, Refused, Stats
-from ..core.schema.values import SCHEDULE_TASK
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import Bug, JobFailed, JobNotFound, TaskNotFound
 from ..hub import Hub
 from ..node import Node

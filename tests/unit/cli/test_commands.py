@@ -18,6 +18,8 @@ from zhero.cli.main import main
 from zhero.cli.parser import build_parser
 from zhero.client import Client
 from zhero.codec import values as codec
+from zhero.core.schema.ids import NO_JOB, IdSource, JobId, NodeId, format_job_id
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -44,22 +46,8 @@ from zhero.core.schema.requests import (
     Stats,
     StopTask,
 )
-from zhero.core.schema.values import (
-    CRON_FREQUENCY_MS,
-    NO_JOB,
-    Failure,
-    IdSource,
-    Incarnation,
-    JobId,
-    JobInfo,
-    JobState,
-    MemberInfo,
-    MemberState,
-    NodeId,
-    Outcome,
-    Status,
-    format_job_id,
-)
+from zhero.core.schema.schedules import CRON_FREQUENCY_MS
+from zhero.core.schema.values import Failure, JobInfo, JobState, Outcome, Status
 from zhero.errors import JobFailed
 
 INCARNATION = Incarnation(NodeId(bytes(16)), 1, 0)

@@ -31,7 +31,7 @@ from zhero.cli.checks import (
 from zhero.cli.main import main
 from zhero.cli.probes import inspect_journal_disk
 from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 from zhero.settings.resolve import resolve
 
 ROOT = Path(__file__).parents[3]

@@ -26,7 +26,7 @@ from zhero.cluster.addresses import (
     resolve,
 )
 from zhero.cluster.directory import connectable_endpoint, format_endpoint, parse_endpoint
-from zhero.core.schema.values import ProbeResult
+from zhero.core.schema.members import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
 
 TIMEOUT_S = 10.0

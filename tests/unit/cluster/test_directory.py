@@ -13,7 +13,7 @@ import pytest
 
 from zhero.cluster.directory import Directory, NodeEntry, list_clusters, parse_endpoint, runtime_dir
 from zhero.core.limits import ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 from zhero.errors import RuntimeDirInvalid
 
 ENTRY = NodeEntry(

@@ -13,7 +13,7 @@ import pytest
 from zhero.cluster.directory import Directory, NodeEntry, runtime_dirs
 from zhero.cluster.meeting import LocalDiscovery
 from zhero.cluster.secrets import KEY_FILE, keys_of, own_secret
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 from zhero.errors import RuntimeDirInvalid
 
 ENTRY = NodeEntry(NodeId(b"1" * 16), 5, "web-1", "tcp://127.0.0.1:7040", 1, "0", 7)

@@ -19,7 +19,7 @@ from zhero.cluster.identity import (
     read_identity,
 )
 from zhero.cluster.secrets import Keyring, generate, keys_of
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.journal.journal import Journal
 from zhero.settings.resolve import resolve

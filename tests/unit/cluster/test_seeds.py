@@ -16,7 +16,7 @@ from zhero.cluster import seeds as module
 from zhero.cluster.directory import NodeEntry
 from zhero.cluster.meeting import LocalDiscovery
 from zhero.cluster.seeds import Seeds
-from zhero.core.schema.values import NodeId
+from zhero.core.schema.ids import NodeId
 
 LOGGER = logging.getLogger("zhero.test")
 ME = NodeId(bytes(16))

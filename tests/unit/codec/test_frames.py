@@ -24,6 +24,7 @@ from zhero.codec import frames as wire
 from zhero.codec.encodings import RUN_MAX_COUNT
 from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
+from zhero.core.schema.constraints import LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from zhero.core.schema.entries import (
     Adopted,
     Assigned,
@@ -64,6 +65,8 @@ from zhero.core.schema.gossip import (
     SyncMembers,
     TaskTable,
 )
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
 from zhero.core.schema.messages import (
     ActiveAssignment,
     ActiveAssignments,
@@ -144,29 +147,17 @@ from zhero.core.schema.values import (
     Disposition,
     Failure,
     Header,
-    Incarnation,
-    JobId,
     JobInfo,
     JobState,
-    LimitSpec,
-    MemberInfo,
-    MemberState,
-    MemberUpdate,
-    NodeId,
     Outcome,
     Pause,
     Progress,
-    RateLimiterState,
     Run,
     RunReport,
-    ShardId,
     Status,
-    StepInput,
-    StepSpec,
     TaskSpec,
-    UniqueKey,
-    UniqueRule,
 )
+from zhero.core.schema.workflows import StepInput, StepSpec
 from zhero.errors import ZheroError
 
 GOLDEN = Path(__file__).parents[1] / "golden"

@@ -19,7 +19,7 @@ import pytest
 from msgpack import ExtType, packb
 
 from zhero.codec.values import CONTAINER_MAX_DEPTH, EXTENSION_MAX_DEPTH, SAME_HASH_MAX_COUNT, decode, encode
-from zhero.core.schema.values import ENCODED_NONE, NO_PARAMS
+from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
 from zhero.errors import ParamsInvalid
 
 BERLIN = "Europe/Berlin"

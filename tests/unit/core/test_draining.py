@@ -8,6 +8,8 @@ from functools import partial
 import pytest
 
 from tests.unit.cluster import ALL, T, form_cluster
+from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -18,7 +20,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     SaveCheckpoint,
 )
-from zhero.core.schema.values import NO_PARAMS, LimitSpec, Status, TaskSpec
+from zhero.core.schema.values import Status, TaskSpec
 
 ONE = TaskSpec("one", limits=(LimitSpec("one", running=1),))
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))

@@ -13,8 +13,8 @@ import pytest
 from tests.unit.cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.draining import Draining
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
-from zhero.core.schema.values import JobId
 
 WITHIN_MS = 8_000
 

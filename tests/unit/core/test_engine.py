@@ -22,6 +22,8 @@ from zhero.core.schema.facts import (
     PeerMisbehaved,
     ReportIgnored,
 )
+from zhero.core.schema.ids import NO_JOB, JobId, child_job_id, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -46,19 +48,7 @@ from zhero.core.schema.requests import (
     StopTask,
     Welcome,
 )
-from zhero.core.schema.values import (
-    NO_JOB,
-    NO_PARAMS,
-    Disposition,
-    JobId,
-    JobState,
-    Outcome,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-    keyed_id,
-)
+from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
 
 MAIL, CLEAN = TaskSpec("mail"), TaskSpec("clean", "all")
 TICK = TaskSpec("tick", frequency_ms=1000)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
-from zhero.core.schema.values import JobId
 from zhero.runtime.batching import (
     JOBS_MAX_COUNT,
     PARAMS_MAX_BYTES,

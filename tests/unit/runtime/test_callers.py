@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from zhero.core.schema.effects import Reply
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, Call, Enqueue
-from zhero.core.schema.values import NO_PARAMS, JobId
 from zhero.errors import Bug, NotRunning
 from zhero.runtime.callers import CALLS_PER_ITERATION, Callers
 

@@ -11,8 +11,10 @@ import pytest
 
 import zhero
 from zhero.core.schema.facts import FunctionMissing, TaskMixed
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue, Leave
-from zhero.core.schema.values import NO_PARAMS, JobId, TaskSpec
+from zhero.core.schema.values import TaskSpec
 from zhero.tasks.function_names import function_name
 
 from ..cluster import ALL, ONCE, Cluster, Peer, T, form_cluster

@@ -16,6 +16,9 @@ import pytest
 
 from zhero.codec.values import decode, encode
 from zhero.core.limits import DURATION_MAX_MS, Limits
+from zhero.core.schema.ids import JobId, NodeId, format_job_id, keyed_id
+from zhero.core.schema.members import Incarnation, MemberInfo
+from zhero.core.schema.payloads import ENCODED_NONE
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -30,21 +33,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import (
-    ENCODED_NONE,
-    SUCCEEDED,
-    Failure,
-    Incarnation,
-    JobId,
-    JobInfo,
-    JobState,
-    MemberInfo,
-    NodeId,
-    Outcome,
-    Status,
-    format_job_id,
-    keyed_id,
-)
+from zhero.core.schema.values import SUCCEEDED, Failure, JobInfo, JobState, Outcome, Status
 from zhero.errors import (
     Bug,
     JobCancelled,

@@ -9,7 +9,7 @@ import pytest
 
 import zhero
 from zhero.codec.values import encode
-from zhero.core.schema.values import LimitSpec as CoreLimit
+from zhero.core.schema.constraints import LimitSpec as CoreLimit
 from zhero.errors import TaskInvalid
 from zhero.tasks.limits import Limit, with_cluster_limit
 

@@ -13,7 +13,7 @@ import pytest
 
 import zhero
 from zhero.core.limits import DURATION_MAX_MS
-from zhero.core.schema.values import LimitSpec as CoreLimit
+from zhero.core.schema.constraints import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
 from zhero.runtime.execution.backoff import Backoff

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from zhero.codec.values import decode
-from zhero.core.schema.values import Header, JobId, Run, TaskSpec, keyed_id
+from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.values import Header, Run, TaskSpec
 from zhero.errors import NotBound, ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.child import find_function

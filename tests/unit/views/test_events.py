@@ -11,7 +11,9 @@ from typing import Any, get_args
 import pytest
 
 from zhero.core.schema import facts
-from zhero.core.schema.values import Failure, Incarnation, JobId, MemberInfo, NodeId, Status
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo
+from zhero.core.schema.values import Failure, Status
 from zhero.views import events as module
 from zhero.views.events import (
     Event,

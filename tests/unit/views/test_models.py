@@ -11,21 +11,11 @@ from typing import Any
 import pytest
 
 from zhero.codec import values as codec
+from zhero.core.schema.ids import NO_JOB, JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState
 from zhero.core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
-from zhero.core.schema.values import (
-    CRON_FREQUENCY_MS,
-    NO_JOB,
-    Failure,
-    Incarnation,
-    JobId,
-    JobInfo,
-    JobState,
-    MemberInfo,
-    MemberState,
-    NodeId,
-    Outcome,
-    Status,
-)
+from zhero.core.schema.schedules import CRON_FREQUENCY_MS
+from zhero.core.schema.values import Failure, JobInfo, JobState, Outcome, Status
 from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, to_json_value
 
 INCARNATION = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)

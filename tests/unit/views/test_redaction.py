@@ -8,7 +8,8 @@ import pytest
 
 import zhero
 from zhero.codec.values import encode
-from zhero.core.schema.values import Disposition, Failure, Header, JobId, Run
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.values import Disposition, Failure, Header, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
 from zhero.runtime.execution.results import Raised, call_task

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.requests import Enqueue, Refusal, Refused
-from zhero.core.schema.values import JobId, format_job_id
 from zhero.errors import (
     AlreadyQueued,
     JobNotFound,

@@ -15,8 +15,9 @@ from wsgiref.util import setup_testing_defaults
 import pytest
 
 from zhero.codec.values import encode
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Answer, Call
-from zhero.core.schema.values import Disposition, Failure, JobId, Outcome, Status, TaskSpec
+from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec
 from zhero.errors import BindFailed, ConfigError, JobNotFound
 from zhero.hub import Hub
 from zhero.web import app, guard, local, wsgi

@@ -22,23 +22,18 @@ from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.majority import Majority
 from ..replication.log import LocalShards, ShardLog
+from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import Put
 from ..schema.facts import JobMerged, JobQueued
+from ..schema.ids import NO_JOB, JobId
+from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
+from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_unique
-from ..schema.values import (
-    NO_JOB,
-    WORKFLOW_TASK,
-    Header,
-    JobId,
-    TaskSpec,
-    UniqueRule,
-    carried_size,
-    deadline_after,
-    params_bytes,
-)
+from ..schema.values import Header, TaskSpec
+from ..schema.workflows import WORKFLOW_TASK
 from .flows import flow_entries, total_params_bytes, validate_flow
 from .unique import KeyOf, deduplicate, key_of_bytes
 

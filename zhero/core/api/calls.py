@@ -19,6 +19,8 @@ from ..membership.roster import MemberList
 from ..replication.home import Replicator
 from ..replication.log import LocalShards
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.requests import (
     AwaitResult,
     Call,
@@ -35,7 +37,7 @@ from ..schema.requests import (
     StartTask,
     StopTask,
 )
-from ..schema.values import Incarnation, JobId, earliest
+from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls

@@ -13,6 +13,7 @@ from ..membership.membership import Membership
 from ..membership.roster import MemberList
 from ..replication.home import Replicator
 from ..schema.effects import Caller, Outbox
+from ..schema.members import Incarnation
 from ..schema.requests import (
     ActionResult,
     Answer,
@@ -32,7 +33,6 @@ from ..schema.requests import (
     estimate_answer_bytes,
 )
 from ..schema.validation import is_valid_pause
-from ..schema.values import Incarnation
 from .gather import Gather
 from .inspection import Inspection
 from .listing import PagedAnswers, Pages, paginate

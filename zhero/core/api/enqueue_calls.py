@@ -15,8 +15,10 @@ from ..membership.roster import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested
+from ..schema.payloads import NO_PARAMS
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
-from ..schema.values import NO_PARAMS, WORKFLOW_TASK, JobState
+from ..schema.values import JobState
+from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .flows import total_params_bytes
 from .job_calls import JobCalls

@@ -8,9 +8,12 @@ from dataclasses import replace
 from ..limits import PRIORITY_MAX, STEPS_MAX_COUNT
 from ..schema.definitions import parse_definition
 from ..schema.entries import Put
+from ..schema.ids import step_id
 from ..schema.requests import Enqueue, Refusal, Refused
+from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_step
-from ..schema.values import FAR_FUTURE_MS, WORKFLOW_TASK, Header, StepInput, StepSpec, TaskSpec, deadline_after, step_id
+from ..schema.values import Header, TaskSpec
+from ..schema.workflows import FAR_FUTURE_MS, WORKFLOW_TASK, StepInput, StepSpec
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:

@@ -15,6 +15,8 @@ from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..membership.roster import MemberList
 from ..schema.effects import Caller, Outbox
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.requests import (
     Answer,
     Call,
@@ -32,7 +34,8 @@ from ..schema.requests import (
     ScheduleInfo,
     Stats,
 )
-from ..schema.values import Incarnation, JobId, JobInfo, JobState, earliest
+from ..schema.timestamps import earliest
+from ..schema.values import JobInfo, JobState
 from .listing import matches_filters
 
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)

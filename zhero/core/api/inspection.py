@@ -13,6 +13,9 @@ from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..membership.roster import MemberList
 from ..replication.log import BackupState, LocalShards
+from ..schema.ids import NO_JOB, JobId, keyed_id
+from ..schema.members import Incarnation
+from ..schema.payloads import NO_PARAMS
 from ..schema.requests import (
     ClusterStatus,
     FindJob,
@@ -27,18 +30,7 @@ from ..schema.requests import (
     ScheduleInfo,
     Stats,
 )
-from ..schema.values import (
-    NO_JOB,
-    NO_PARAMS,
-    QUEUE_BY_STATE,
-    Incarnation,
-    JobId,
-    JobInfo,
-    JobState,
-    Outcome,
-    Queue,
-    keyed_id,
-)
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
 

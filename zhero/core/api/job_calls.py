@@ -14,6 +14,8 @@ from ..replication.home import Replicator
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller, Outbox
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
 from ..schema.requests import (
     ActionResult,
@@ -25,7 +27,7 @@ from ..schema.requests import (
     RetryDeadLetter,
     SaveCheckpoint,
 )
-from ..schema.values import Incarnation, JobId, JobState, Outcome, Status
+from ..schema.values import JobState, Outcome, Status
 from .replies import Replies
 from .routing import Routing
 

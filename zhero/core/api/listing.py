@@ -12,8 +12,9 @@ from heapq import nsmallest
 from ..jobs.shard import Shard
 from ..jobs.store import has_text
 from ..schema.effects import Caller
+from ..schema.ids import JobId
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
-from ..schema.values import QUEUE_BY_STATE, JobId, JobInfo, JobState
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SCAN_COUNT = 2_000
 """How many jobs are examined for one page."""

@@ -9,8 +9,8 @@ from ..limits import Limits
 from ..membership.roster import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.members import Incarnation
 from ..schema.requests import Accepted, Answer, Refusal, Refused
-from ..schema.values import Incarnation
 
 
 class Replies:

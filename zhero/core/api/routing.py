@@ -19,6 +19,9 @@ from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.ids import JobId, parse_job_id
+from ..schema.members import Incarnation, MemberState
+from ..schema.payloads import carried_size
 from ..schema.requests import (
     AbandonRequest,
     ActionResult,
@@ -33,7 +36,6 @@ from ..schema.requests import (
     Refused,
     SaveCheckpoint,
 )
-from ..schema.values import Incarnation, JobId, MemberState, carried_size, parse_job_id
 
 UNSURE_MS = 6_000
 """How long after a member's departure an "unknown job" answer is not trusted."""

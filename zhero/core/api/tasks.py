@@ -20,7 +20,8 @@ from ..membership.roster import MemberList
 from ..replication.log import LocalShards
 from ..schema.effects import Outbox
 from ..schema.facts import TaskMissing, TaskMixed, TaskPaused
-from ..schema.values import Pause, TaskSpec, deadline_after, earliest
+from ..schema.timestamps import deadline_after, earliest
+from ..schema.values import Pause, TaskSpec
 from .admission import Admission
 from .inspection import Inspection
 

@@ -15,9 +15,12 @@ from dataclasses import fields
 from typing import NamedTuple
 
 from ..jobs.shard import Shard
+from ..schema.constraints import UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
+from ..schema.ids import JobId, format_job_id
 from ..schema.requests import Accepted, Refusal, Refused
-from ..schema.values import Header, JobId, JobState, UniqueKey, UniqueRule, deadline_after, format_job_id
+from ..schema.timestamps import deadline_after
+from ..schema.values import Header, JobState
 
 KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 """A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""

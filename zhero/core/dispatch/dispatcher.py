@@ -27,9 +27,12 @@ from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.facts import FunctionMissing
 from ..schema.gossip import WAITS_FOR_JOURNAL
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
 from ..schema.records import PREFIX_BYTES, InFlightBatch
-from ..schema.values import Incarnation, JobId, Outcome, Run, ShardId, Status, WorkKey, earliest
+from ..schema.timestamps import earliest
+from ..schema.values import Outcome, Run, Status, WorkKey
 from .loans import Assignments
 from .lots import batch_runs, split_into_messages
 from .turns import RESPONSIVE_MS, STRIDE, WorkerStates

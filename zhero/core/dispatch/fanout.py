@@ -14,8 +14,10 @@ from ..jobs.shard import Shard
 from ..membership.roster import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import BroadcastStarted, Done
+from ..schema.ids import JobId, child_job_id
+from ..schema.members import Incarnation
 from ..schema.records import FinishedJob, broadcast_outcome
-from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child_job_id
+from ..schema.values import JobState, Outcome, Status
 
 
 class FanOut:

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from ..membership.roster import MemberList
 from ..schema.effects import Outbox
+from ..schema.members import Incarnation
 from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
-from ..schema.values import Incarnation
 
 
 class FlowControl:

@@ -26,20 +26,12 @@ from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.roster import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
+from ..schema.ids import JobId, step_id
+from ..schema.payloads import ENCODED_NONE
 from ..schema.records import JobRecord
-from ..schema.values import (
-    ENCODED_NONE,
-    FAR_FUTURE_MS,
-    SUCCEEDED,
-    Failure,
-    JobId,
-    JobState,
-    Outcome,
-    Status,
-    StepSpec,
-    deadline_after,
-    step_id,
-)
+from ..schema.timestamps import deadline_after
+from ..schema.values import SUCCEEDED, Failure, JobState, Outcome, Status
+from ..schema.workflows import FAR_FUTURE_MS, StepSpec
 from .graph import CANNOT_START, WorkflowGraph, can_run, describe_failure, record_of, result_of, step_of
 from .waiters import Waiters
 

@@ -11,8 +11,11 @@ from collections.abc import Iterable
 
 from ...errors import Bug
 from ..jobs.shard import Shard
+from ..schema.ids import JobId, format_job_id
+from ..schema.payloads import ENCODED_NONE
 from ..schema.records import JobRecord
-from ..schema.values import ENCODED_NONE, Failure, JobId, JobState, StepSpec, format_job_id
+from ..schema.values import Failure, JobState
+from ..schema.workflows import StepSpec
 
 STEP_FAILED = "StepFailed"
 """The failure kind of a workflow in which a step has failed."""

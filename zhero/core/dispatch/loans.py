@@ -18,6 +18,8 @@ from ..membership.majority import Majority
 from ..membership.roster import MemberList
 from ..replication.log import LocalShards
 from ..schema.effects import Outbox
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
     ActiveAssignment,
     ActiveAssignments,
@@ -33,7 +35,7 @@ from ..schema.messages import (
     RunsStarted,
     ShardMoved,
 )
-from ..schema.values import Incarnation, JobId, Progress, Run, RunReport, ShardId
+from ..schema.values import Progress, Run, RunReport
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
 from .starts import StartGate

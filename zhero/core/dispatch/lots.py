@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..jobs.shard import Shard
+from ..schema.ids import JobId
 from ..schema.messages import AssignmentBatch
+from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES
-from ..schema.values import JobId, params_bytes
 
 MESSAGE_MAX_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""

@@ -16,10 +16,12 @@ from ..membership.roster import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import DeadLetterDropped, JobFinished
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
 from ..schema.records import FinishedBatch
 from ..schema.validation import is_valid_progress
-from ..schema.values import Header, Incarnation, JobId, Outcome, Progress, RunReport, ShardId, Status
+from ..schema.values import Header, Outcome, Progress, RunReport, Status
 from .dispatcher import Dispatcher
 from .fanout import FanOut
 from .graph import could_not_start

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import Moved
-from ..schema.values import JobId, JobState
+from ..schema.ids import JobId
+from ..schema.values import JobState
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:

@@ -23,23 +23,13 @@ from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.facts import TaskScheduled, TaskUnscheduled
+from ..schema.ids import NO_JOB, JobId, occurrence_id
+from ..schema.payloads import NO_PARAMS
 from ..schema.records import FinishedJob, ScheduleState
 from ..schema.requests import ScheduleInfo
-from ..schema.values import (
-    CRON_FREQUENCY_MS,
-    NO_JOB,
-    NO_PARAMS,
-    JobId,
-    JobInfo,
-    JobState,
-    Status,
-    TaskSpec,
-    deadline_after,
-    earliest,
-    occurrence_id,
-    scheduled_at_ms,
-    time_until,
-)
+from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
+from ..schema.timestamps import deadline_after, earliest, time_until
+from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .calendar import NextCronTime, no_cron_times
 from .timetable import CronScheduler
 

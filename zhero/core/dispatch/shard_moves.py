@@ -6,7 +6,7 @@ journals can still name the old shard, so every node remembers the moves and fol
 
 from __future__ import annotations
 
-from ..schema.values import ShardId
+from ..schema.members import ShardId
 
 MOVES_MAX_COUNT = 10_000
 """Maximum number of moves that a node remembers. The oldest one is forgotten first."""

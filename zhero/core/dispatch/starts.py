@@ -13,7 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..schema.effects import Outbox
-from ..schema.values import JobId, Run, ShardId
+from ..schema.ids import JobId
+from ..schema.members import ShardId
+from ..schema.values import Run
 
 
 class StartGate:

@@ -20,8 +20,11 @@ from ..jobs.shard import Shard
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, ScheduleAdvanced, ScheduleSet
 from ..schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from ..schema.ids import NO_JOB, JobId, occurrence_id
 from ..schema.records import ScheduleState
-from ..schema.values import CRON_FREQUENCY_MS, NO_JOB, JobId, TaskSpec, occurrence_id, scheduled_at_ms, time_until
+from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
+from ..schema.timestamps import time_until
+from ..schema.values import TaskSpec
 from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
 
 

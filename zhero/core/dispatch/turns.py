@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from ..lazy_dataclass import dataclass
-from ..schema.values import Incarnation
+from ..schema.members import Incarnation
 
 STRIDE = 1_000_000
 """The virtual time that one assignment costs a worker with one slot."""

@@ -17,19 +17,13 @@ from ..replication.log import ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import DeadLettered, Done, Entry, Orphaned, RetryAt, Unassigned
 from ..schema.facts import JobRetried, JobStarted, ReportIgnored
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.messages import ReportsAcked
 from ..schema.records import JobRecord
-from ..schema.values import (
-    FAR_FUTURE_MS,
-    Disposition,
-    Incarnation,
-    JobId,
-    JobState,
-    Outcome,
-    RunReport,
-    Status,
-    deadline_after,
-)
+from ..schema.timestamps import deadline_after
+from ..schema.values import Disposition, JobState, Outcome, RunReport, Status
+from ..schema.workflows import FAR_FUTURE_MS
 from .rounds import drop_superseded, is_superseded
 from .waiters import Waiters
 

@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from ..jobs.shard import Shard
+from ..schema.ids import JobId
 from ..schema.records import InFlightBatch, JobRecord
 from ..schema.requests import DURATION_BUCKETS_MS
-from ..schema.values import JobId
 
 
 class WaitTimes:

@@ -16,8 +16,10 @@ from ..limits import Limits
 from ..membership.roster import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, MemberInfo
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
-from ..schema.values import Incarnation, JobId, JobState, MemberInfo, Outcome, Status
+from ..schema.values import JobState, Outcome, Status
 
 COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 

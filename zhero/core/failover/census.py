@@ -16,8 +16,8 @@ from ..dispatch.loans import Assignments
 from ..lazy_dataclass import dataclass
 from ..membership.roster import MemberList
 from ..schema.effects import Outbox
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
-from ..schema.values import Incarnation, MemberState, ShardId
 
 SLOW_MEMBER_TIMEOUT_MS = 1_000
 """Time to wait for the reply of a member that is lagging or suspect."""

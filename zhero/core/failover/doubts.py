@@ -16,7 +16,8 @@ from ..jobs.shard import Shard
 from ..membership.roster import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import Done
-from ..schema.values import JobId, JobState, NodeId, Outcome, Status
+from ..schema.ids import JobId, NodeId
+from ..schema.values import JobState, Outcome, Status
 
 HANDOFF_WAIT_MS = 30_000
 """Time that a returned primary has to hand off its shard before its jobs in doubt finish as lost."""

@@ -24,8 +24,8 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import OwnerChanged
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
-from ..schema.values import Incarnation, ShardId
 from .takeover import Takeover
 from .transfer import Handoffs
 

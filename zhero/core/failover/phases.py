@@ -23,7 +23,7 @@ from collections.abc import Container, Iterable
 from enum import Enum
 
 from ...errors import Bug
-from ..schema.values import ShardId
+from ..schema.members import ShardId
 
 HISTORY_MAX_COUNT = 12
 

@@ -25,6 +25,8 @@ from ..replication.backup import Replicas
 from ..replication.home import Replicator
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
+from ..schema.ids import NodeId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
     ActiveAssignments,
     HandoffAccepted,
@@ -35,7 +37,7 @@ from ..schema.messages import (
     ReplicaPosition,
     ShardMoved,
 )
-from ..schema.values import Incarnation, NodeId, ShardId, earliest
+from ..schema.timestamps import earliest
 from .census import RecoveryQueries
 from .doubts import InDoubtJobs
 from .owner import VERIFY_AFTER_PAUSE_MS, Ownership

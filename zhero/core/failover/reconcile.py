@@ -35,10 +35,12 @@ from ..schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from ..schema.ids import NO_JOB, JobId, NodeId
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment
 from ..schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, broadcast_outcome
 from ..schema.validation import is_valid_chunk
-from ..schema.values import NO_JOB, Failure, Incarnation, JobId, JobState, MemberState, NodeId, Outcome, ShardId, Status
+from ..schema.values import Failure, JobState, Outcome, Status
 
 POISON_KILLS = 3
 """Number of members that may die while running a job before the job becomes a dead letter."""

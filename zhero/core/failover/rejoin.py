@@ -28,9 +28,10 @@ from ..replication.home import Replicator
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Imported, PrimaryRejoined
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
-from ..schema.values import Incarnation, JobId, NodeId, ShardId
 from .census import RecoveryQueries, RecoveryQuery
 from .returns import ReturnedShard, ReturnedShards
 from .takeover import Takeover

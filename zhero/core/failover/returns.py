@@ -16,10 +16,10 @@ from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import MemberList
 from ..schema.effects import Outbox
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import HandoffChunk
 from ..schema.records import Chunk
 from ..schema.validation import are_valid_numbers, is_valid_chunk
-from ..schema.values import Incarnation, ShardId
 
 CHUNK_ESTIMATE_BYTES = 128 * 1024
 

@@ -41,10 +41,13 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import JobsInDoubt, TakeoverCompleted
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
 from ..schema.records import Chunk, JobRecord
+from ..schema.timestamps import earliest
 from ..schema.validation import misbehavior_event
-from ..schema.values import Incarnation, JobId, JobState, MemberState, NodeId, RunReport, ShardId, earliest
+from ..schema.values import JobState, RunReport
 from .census import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
 from .doubts import jobs_in_doubt
 from .phases import Phase

@@ -31,10 +31,12 @@ from ..replication.backup import Replicas
 from ..replication.home import Replicator
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk, JobRecord
+from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk, misbehavior_event
-from ..schema.values import Incarnation, JobId, ShardId, earliest
 from .doubts import finish_in_doubt_as_lost
 from .reconcile import merge
 from .returns import send_shard

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..schema.values import JobId
+from ..schema.ids import JobId
 
 PART_BYTES = 128 * 1024
 """Approximate maximum size of one log entry of a batch."""

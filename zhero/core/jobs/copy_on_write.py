@@ -31,8 +31,8 @@ from ..schema.entries import (
     ScheduleStopped,
     WorkerRejoined,
 )
+from ..schema.ids import JobId
 from ..schema.records import Chunk
-from ..schema.values import JobId
 from .shard import Shard
 from .snapshot import ChunkBuilder, export_results, export_schedules
 

@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 
-from ..schema.values import JobId
+from ..schema.ids import JobId
 
 RUN_LENGTH = 2_000
 _JOB_BITS = 128

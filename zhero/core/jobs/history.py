@@ -20,8 +20,11 @@ from itertools import groupby, islice, repeat
 from operator import is_
 
 from ..limits import TOMBSTONE_MS, Limits
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
-from ..schema.values import Incarnation, JobId, Outcome, earliest
+from ..schema.timestamps import earliest
+from ..schema.values import Outcome
 
 STALE_MAX_COUNT = 1000
 """Number of stale ids that the expiry queues may hold, in addition to one for each stored outcome."""

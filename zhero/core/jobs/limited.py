@@ -28,7 +28,9 @@ from heapq import heappop, heappush
 from operator import attrgetter
 
 from ...errors import Bug
-from ..schema.values import Header, JobId, LimitSpec, RateLimiterState, WorkKey
+from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.ids import JobId
+from ..schema.values import Header, WorkKey
 from .places import Lane, PermitPool, PoolKey, WorkClass
 
 VALUE_MAX_BYTES = 32

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from ..schema.values import NO_JOB, Header, JobId, LimitSpec, RateLimiterState, WorkKey
+from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.ids import NO_JOB, JobId
+from ..schema.values import Header, WorkKey
 
 WorkClass = tuple[WorkKey, int]
 """The work key (task and definition) and the priority of a job."""

@@ -19,18 +19,12 @@ from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
+from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardName
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
-from ..schema.values import (
-    SCHEDULE_TASK,
-    Header,
-    Incarnation,
-    JobId,
-    JobState,
-    LimitSpec,
-    RateLimiterState,
-    ShardName,
-    WorkKey,
-)
+from ..schema.schedules import SCHEDULE_TASK
+from ..schema.values import Header, JobState, WorkKey
 from .due import DueQueue
 from .limited import Limiter, ReadParam
 from .ready import ReadyQueues

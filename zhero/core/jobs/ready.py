@@ -14,7 +14,9 @@ from bisect import insort
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
 
-from ..schema.values import Header, Incarnation, JobId, WorkKey
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
+from ..schema.values import Header, WorkKey
 
 LOWER_PRIORITY_EVERY = 16
 """One job in this many is taken from the lower priorities, in rotation, so that no priority starves."""

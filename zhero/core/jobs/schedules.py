@@ -18,8 +18,10 @@ from dataclasses import replace
 
 from ...errors import Bug
 from ..schema.entries import ScheduleAdvanced, ScheduleSet, ScheduleStopped
+from ..schema.ids import NO_JOB, JobId
 from ..schema.records import ScheduleState
-from ..schema.values import NO_JOB, JobId, deadline_after, scheduled_at_ms
+from ..schema.schedules import scheduled_at_ms
+from ..schema.timestamps import deadline_after
 
 
 class ScheduleTable:

@@ -39,20 +39,12 @@ from ..schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from ..schema.ids import NO_JOB, JobId, child_job_id
+from ..schema.members import Incarnation, ShardName
+from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, FinishedBatch, FinishedJob, InFlightBatch, JobRecord
-from ..schema.values import (
-    FAR_FUTURE_MS,
-    NO_JOB,
-    NO_PARAMS,
-    SUCCEEDED,
-    Incarnation,
-    JobId,
-    JobState,
-    Outcome,
-    ShardName,
-    Status,
-    child_job_id,
-)
+from ..schema.values import SUCCEEDED, JobState, Outcome, Status
+from ..schema.workflows import FAR_FUTURE_MS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
 

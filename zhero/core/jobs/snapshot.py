@@ -10,8 +10,10 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
+from ..schema.constraints import RateLimiterState
+from ..schema.ids import JobId
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
-from ..schema.values import JobId, JobState, RateLimiterState
+from ..schema.values import JobState
 from .shard import Shard
 
 LOOKUP_BATCH_COUNT = 1_000

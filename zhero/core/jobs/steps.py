@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import islice
 
+from ..schema.ids import JobId, step_id
 from ..schema.records import JobRecord
-from ..schema.values import JobId, JobState, Progress, step_id
+from ..schema.values import JobState, Progress
 
 SHOWN_TASKS_MAX_COUNT = 3
 """Maximum number of task names that are shown as the dependencies of a waiting step."""

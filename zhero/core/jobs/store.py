@@ -20,6 +20,9 @@ from dataclasses import replace
 
 from ...errors import Bug
 from ..limits import Limits
+from ..schema.constraints import RateLimiterState
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardName
 from ..schema.records import (
     PREFIX_BYTES,
     BroadcastState,
@@ -29,19 +32,7 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
-from ..schema.values import (
-    Header,
-    Incarnation,
-    JobId,
-    JobInfo,
-    JobState,
-    Outcome,
-    Progress,
-    RateLimiterState,
-    ShardName,
-    SortKey,
-    Status,
-)
+from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
 from .history import TOMBSTONE_MIN_MS, ResultStore
 from .limited import Limiter

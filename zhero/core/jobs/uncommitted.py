@@ -10,7 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from ..lazy_dataclass import dataclass
-from ..schema.values import Header, Incarnation, JobId, WorkKey
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
+from ..schema.values import Header, WorkKey
 
 
 @dataclass(slots=True)

@@ -10,8 +10,9 @@ from bisect import insort
 from collections.abc import Mapping
 from operator import itemgetter
 
+from ..schema.ids import JobId
 from ..schema.records import JobRecord
-from ..schema.values import JobId, JobState
+from ..schema.values import JobState
 
 
 class UniqueJobs:

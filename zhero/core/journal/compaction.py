@@ -42,9 +42,11 @@ from ..schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from ..schema.ids import JobId, child_job_id
 from ..schema.journal import JournalChunk
+from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastRecord, Chunk, JobRecord
-from ..schema.values import JobId, JobState, child_job_id, params_bytes
+from ..schema.values import JobState
 
 CHUNK_BYTES = 1024 * 1024
 """The approximate size of a chunk."""

@@ -42,7 +42,8 @@ from ..schema.journal import (
     RenameSegment,
     StoredSegment,
 )
-from ..schema.values import Pause, ShardId
+from ..schema.members import ShardId
+from ..schema.values import Pause
 from .compaction import Compaction
 
 COMPACT_AFTER_COUNT = 20_000

@@ -36,8 +36,8 @@ from ..schema.gossip import (
     Pong,
     SyncMembers,
 )
+from ..schema.members import Incarnation, MemberInfo, MemberState, ProbeResult
 from ..schema.messages import Frame
-from ..schema.values import Incarnation, MemberInfo, MemberState, ProbeResult
 from .roster import Member, MemberList
 from .swim import Swim
 

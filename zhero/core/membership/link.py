@@ -24,8 +24,8 @@ from ..lazy_dataclass import dataclass
 from ..limits import LINK_FRAME_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_COUNT, MESSAGES_MAX_COUNT, Profile
 from ..schema.effects import Outbox, Send
 from ..schema.gossip import SyncMembers
+from ..schema.members import Incarnation, MemberState
 from ..schema.messages import Frame, Message, ReportsAcked
-from ..schema.values import Incarnation, MemberState
 
 ACK_DELAY_MS = 20
 """Maximum time that an ack waits for an outgoing frame to carry it."""

@@ -31,7 +31,8 @@ from ..limits import Limits, Profile
 from ..schema.effects import Outbox
 from ..schema.facts import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping
-from ..schema.values import Incarnation, MemberState, NodeId
+from ..schema.ids import NodeId
+from ..schema.members import Incarnation, MemberState
 from .roster import DepartedMember, MemberList
 
 DEAD_VOTER_RETENTION_MS = 10_000

@@ -36,10 +36,11 @@ from ..schema.gossip import (
     SyncMembers,
     TaskTable,
 )
+from ..schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
 from ..schema.messages import Frame, Message
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
+from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_heartbeat, is_valid_member, is_valid_pause, is_valid_spec, misbehavior_event
-from ..schema.values import Incarnation, MemberState, MemberUpdate, ProbeResult, earliest
 from .detector import FailureDetector
 from .joining import Joining
 from .link import Link

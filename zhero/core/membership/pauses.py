@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..limits import PAUSES_MAX_COUNT, TOMBSTONE_MS
-from ..schema.values import NO_PARAMS, Pause
+from ..schema.payloads import NO_PARAMS
+from ..schema.values import Pause
 
 ParamsMatcher = Callable[[bytes, bytes], bool]
 """A function that returns whether a job's encoded arguments contain all the names and values of a pause's filter."""

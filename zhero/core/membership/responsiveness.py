@@ -12,7 +12,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Outbox
 from ..schema.facts import PeerUnresponsive
-from ..schema.values import Incarnation
+from ..schema.members import Incarnation
 from .link import RESEND_MAX_FACTOR, Link
 from .roster import Member, MemberList
 

@@ -19,7 +19,9 @@ from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
 from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
-from ..schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, Pause, TaskSpec, WorkKey
+from ..schema.ids import NodeId
+from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
+from ..schema.values import Pause, TaskSpec, WorkKey
 from .pauses import ParamsMatcher, Pauses, never_matches
 
 LARGE_CLUSTER_COUNT = 16

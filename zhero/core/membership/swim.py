@@ -33,8 +33,9 @@ from ..schema.facts import (
     SuspicionCleared,
 )
 from ..schema.gossip import MemberUpdates
+from ..schema.members import Incarnation, MemberState, MemberUpdate
+from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
-from ..schema.values import Incarnation, MemberState, MemberUpdate, earliest
 from .link import Link
 from .majority import Majority
 from .roster import DepartedMember, Member, MemberList

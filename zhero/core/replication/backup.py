@@ -22,6 +22,7 @@ from ..limits import Limits
 from ..membership.roster import MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
@@ -34,7 +35,7 @@ from ..schema.messages import (
 )
 from ..schema.records import Chunk
 from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
-from ..schema.values import Header, Incarnation, ShardId
+from ..schema.values import Header
 from .log import LocalShards
 
 REPLICAS_MAX_COUNT = 8

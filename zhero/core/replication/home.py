@@ -25,6 +25,7 @@ from ..membership.roster import Member, MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Entry, Imported, Put
 from ..schema.facts import Degraded
+from ..schema.members import Incarnation
 from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
@@ -34,8 +35,9 @@ from ..schema.messages import (
     SnapshotChunk,
     StartReplica,
 )
+from ..schema.payloads import params_bytes
 from ..schema.records import Chunk
-from ..schema.values import Incarnation, earliest, params_bytes
+from ..schema.timestamps import earliest
 from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
 
 DEGRADED_REPORT_MS = 30_000

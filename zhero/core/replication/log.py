@@ -16,10 +16,14 @@ from ..jobs.copy_on_write import Snapshot
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
+from ..schema.constraints import LimitSpec
 from ..schema.entries import Entry, Put
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import AppendEntries
+from ..schema.payloads import params_bytes
 from ..schema.records import Chunk
-from ..schema.values import Incarnation, JobId, LimitSpec, RunReport, ShardId, ShardName, params_bytes
+from ..schema.values import RunReport
 
 MERGED_MAX_COUNT = 1_000
 """Maximum number of jobs in an entry that is merged from several `Put` entries."""

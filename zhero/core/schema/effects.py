@@ -11,10 +11,12 @@ from typing import NamedTuple
 from ..lazy_dataclass import dataclass
 from .agenda import PendingWork
 from .facts import EngineEvent
+from .ids import JobId
 from .journal import JournalOp
+from .members import Incarnation, MemberInfo
 from .messages import Frame, Message
 from .requests import Answer, ClientResponse, PeerResponse, estimate_answer_bytes
-from .values import Incarnation, JobId, MemberInfo, Run
+from .values import Run
 
 
 @dataclass(slots=True)

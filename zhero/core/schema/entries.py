@@ -12,8 +12,11 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
+from .constraints import RateLimiterState
+from .ids import JobId
+from .members import Incarnation, ShardId
 from .records import Chunk
-from .values import Header, Incarnation, JobId, Outcome, RateLimiterState, ShardId
+from .values import Header, Outcome
 
 
 @dataclass(slots=True)

@@ -11,7 +11,9 @@ from __future__ import annotations
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
-from .values import Failure, Incarnation, JobId, MemberInfo, Status
+from .ids import JobId
+from .members import Incarnation, MemberInfo
+from .values import Failure, Status
 
 
 @dataclass(slots=True)

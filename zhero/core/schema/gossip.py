@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
-from .values import Incarnation, MemberInfo, MemberUpdate, Pause, TaskSpec
+from .members import Incarnation, MemberInfo, MemberUpdate
+from .values import Pause, TaskSpec
 
 PROTOCOL = 2
 """The feature level of this version. Each level adds fields and entries that earlier versions do not understand.

@@ -18,8 +18,10 @@ from operator import attrgetter, itemgetter
 
 from ..lazy_dataclass import dataclass
 from .entries import Entry
+from .ids import JobId, NodeId
+from .members import Incarnation, ShardId
 from .records import PREFIX_BYTES, Chunk
-from .values import Header, Incarnation, JobId, JobState, NodeId, Pause, ShardId
+from .values import Header, JobState, Pause
 
 
 class DiskFault(Enum):

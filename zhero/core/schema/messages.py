@@ -14,9 +14,11 @@ from dataclasses import field, replace
 from ..lazy_dataclass import dataclass
 from .entries import Entry
 from .gossip import Gossip
+from .ids import JobId
+from .members import Incarnation, ShardId
 from .records import Chunk
 from .requests import RequestMessage
-from .values import Header, Incarnation, JobId, Progress, Run, RunReport, ShardId
+from .values import Header, Progress, Run, RunReport
 
 # --- replication ------------------------------------------------------------------------------------------------------
 

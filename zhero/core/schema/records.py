@@ -14,19 +14,13 @@ from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
-from .values import (
-    CRON_FREQUENCY_MS,
-    ENCODED_NONE,
-    FAR_FUTURE_MS,
-    NO_JOB,
-    Header,
-    Incarnation,
-    JobId,
-    JobState,
-    Outcome,
-    RateLimiterState,
-    Status,
-)
+from .constraints import RateLimiterState
+from .ids import NO_JOB, JobId
+from .members import Incarnation
+from .payloads import ENCODED_NONE
+from .schedules import CRON_FREQUENCY_MS
+from .values import Header, JobState, Outcome, Status
+from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
 """The size of a packed job's prefix: header number (4 bytes), enqueue time (6), due time (6; 0 if never delayed)."""

@@ -13,19 +13,12 @@ from dataclasses import field
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
-from .values import (
-    NO_JOB,
-    NO_PARAMS,
-    CarriedHeaders,
-    JobId,
-    JobInfo,
-    MemberInfo,
-    MemberState,
-    Outcome,
-    Pause,
-    StepSpec,
-    UniqueRule,
-)
+from .constraints import UniqueRule
+from .ids import NO_JOB, JobId
+from .members import MemberInfo, MemberState
+from .payloads import NO_PARAMS, CarriedHeaders
+from .values import JobInfo, Outcome, Pause
+from .workflows import StepSpec
 
 # --- calls --------------------------------------------------------------------------------------------------------
 

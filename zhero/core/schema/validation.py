@@ -35,6 +35,7 @@ from ..limits import (
     UNIQUE_KEY_MAX_BYTES,
     VERSION_MAX,
 )
+from .constraints import LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from .definitions import DEFINITION_MAX_LENGTH
 from .entries import (
     Assigned,
@@ -52,22 +53,10 @@ from .entries import (
 )
 from .facts import PeerMisbehaved
 from .gossip import Heartbeat
+from .members import Incarnation, MemberInfo, MemberUpdate
 from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
-from .values import (
-    Header,
-    Incarnation,
-    JobState,
-    LimitSpec,
-    MemberInfo,
-    MemberUpdate,
-    Pause,
-    Progress,
-    RateLimiterState,
-    StepSpec,
-    TaskSpec,
-    UniqueKey,
-    UniqueRule,
-)
+from .values import Header, JobState, Pause, Progress, TaskSpec
+from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
 """The maximum total length of the names of a task's sensitive parameters, and of its `unique` parameters."""

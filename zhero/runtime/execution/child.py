@@ -41,7 +41,8 @@ from typing import Any, NamedTuple
 
 from msgpack import packb, unpackb
 
-from ...core.schema.values import SUCCEEDED, Failure, Header, JobId, Outcome, Progress, Run, Status
+from ...core.schema.ids import JobId
+from ...core.schema.values import SUCCEEDED, Failure, Header, Outcome, Progress, Run, Status
 from ...errors import TaskNotFound
 from . import main_module
 from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save

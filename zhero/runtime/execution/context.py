@@ -17,13 +17,9 @@ from typing import Any
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
-from ...core.schema.values import (
-    Progress,
-    Run,
-    Status,
-    display_id,
-    scheduled_at_ms,
-)
+from ...core.schema.ids import display_id
+from ...core.schema.schedules import scheduled_at_ms
+from ...core.schema.values import Progress, Run, Status
 from ...errors import NotRunning, ParamsInvalid
 from ...views.redaction import Redactor
 from ..cron import in_zone

@@ -38,19 +38,9 @@ from functools import partial
 from typing import Any
 
 from ...core.limits import MIB
+from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS, ActionResult, Answer, Refused, SaveCheckpoint
-from ...core.schema.values import (
-    Disposition,
-    Failure,
-    JobId,
-    Outcome,
-    Progress,
-    Run,
-    RunReport,
-    Status,
-    display_id,
-    interrupted_report,
-)
+from ...core.schema.values import Disposition, Failure, Outcome, Progress, Run, RunReport, Status, interrupted_report
 from ...views.failure_reports import report_run
 from ...views.log import printable
 from . import stacks

@@ -19,7 +19,7 @@ from sys import getrefcount
 from typing import Any, Self
 from weakref import getweakrefcount
 
-from ...core.schema.values import format_job_id
+from ...core.schema.ids import format_job_id
 from .context import RUNNING
 
 

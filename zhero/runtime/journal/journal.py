@@ -34,8 +34,8 @@ from typing import Any
 from ...cluster.identity import new_id
 from ...codec.encodings import WireError
 from ...core.schema.effects import Persist
+from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault, JournalContents, StoredSegment, consistent_subset
-from ...core.schema.values import NodeId
 from ...errors import DataDirInvalid
 from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
 from .leftovers import DELETED_DATABASE_FILE, close_unchanged, remove_journal

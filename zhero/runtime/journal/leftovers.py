@@ -14,7 +14,7 @@ from pathlib import Path
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
-from ...core.schema.values import NodeId
+from ...core.schema.ids import NodeId
 from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, sync_directory
 from .tables import VERSION, Tables
 

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 from ...codec.records import packer
 from ...core.lazy_dataclass import dataclass
+from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalChunk
 from ...core.schema.records import BroadcastRecord, Chunk, JobRecord
-from ...core.schema.values import JobId
 
 LAST_ROW_PER_JOB_VERSION = 2
 CHUNK_JOBS_MAX_COUNT = 500

@@ -25,6 +25,7 @@ from zlib import crc32
 from ...codec.records import packer
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.entries import Entry
+from ...core.schema.ids import JobId
 from ...core.schema.journal import (
     AppendToSegment,
     ClusterMetadata,
@@ -38,8 +39,9 @@ from ...core.schema.journal import (
     StoredSegment,
     merge_chunks,
 )
+from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
-from ...core.schema.values import Header, Incarnation, JobId, ShardId
+from ...core.schema.values import Header
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 
 VERSION = 3

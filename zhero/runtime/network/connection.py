@@ -17,8 +17,8 @@ import zmq
 
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
+from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame, Message
-from ...core.schema.values import Incarnation
 from ...errors import NotReached
 from .sockets import MESSAGE_MAX_BYTES, HandshakeMonitor, ZmqContext
 from .watched import Socket, WatchedSocket

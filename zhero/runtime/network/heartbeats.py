@@ -23,8 +23,8 @@ import zmq
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...core.schema.gossip import Heartbeat
+from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame
-from ...core.schema.values import Incarnation
 from .gate import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
 from .sockets import (

@@ -25,8 +25,9 @@ from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint,
 from ...cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S, Seeds
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
+from ...core.schema.ids import NodeId
+from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
-from ...core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult
 from ...errors import BindFailed, RuntimeDirInvalid
 from ..blocking import in_thread
 from .descriptors import ensure_descriptors

@@ -24,8 +24,8 @@ import zmq
 
 from ...cluster.secrets import Keyring
 from ...codec import frames as wire
+from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame, Rejected
-from ...core.schema.values import Incarnation
 from ...views.log import sanitize_untrusted
 from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, encode_frame, new_socket
 from .watched import WatchedSocket

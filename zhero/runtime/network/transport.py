@@ -24,8 +24,8 @@ import zmq
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...core.limits import CLIENTS_MAX_COUNT
+from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Rejected
-from ...core.schema.values import Incarnation, MemberInfo
 from ...errors import BindFailed
 from ...logger import LOG
 from .gate import Gate

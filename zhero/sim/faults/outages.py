@@ -14,7 +14,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from ...core.schema.values import NodeId
+from ...core.schema.ids import NodeId
 from ..judges.outside import ClusterChecker
 from ..judges.remains import DiskHistory
 from ..processes.node import SimNode

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from ...core.schema.effects import Caller, Emit, Persist
 from ...core.schema.entries import Done, Imported, Revived, ScheduleAdvanced
 from ...core.schema.facts import JobFinished
+from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, step_id
 from ...core.schema.journal import AppendToSegment
 from ...core.schema.requests import (
     AbandonRequest,
@@ -29,19 +30,7 @@ from ...core.schema.requests import (
     Refused,
     RetryDeadLetter,
 )
-from ...core.schema.values import (
-    NO_JOB,
-    Disposition,
-    JobId,
-    NodeId,
-    Run,
-    RunReport,
-    Scope,
-    TaskSpec,
-    child_job_id,
-    occurrence_id,
-    step_id,
-)
+from ...core.schema.values import Disposition, Run, RunReport, Scope, TaskSpec
 from ..processes.node import SimNode
 from ..story import TraceStep
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 
+from ...core.schema.ids import JobId, child_job_id
 from ...core.schema.requests import Answer, JobResult
-from ...core.schema.values import JobId, Status, child_job_id
+from ...core.schema.values import Status
 from ..processes.node import SimNode
 from ..story import InvariantViolation
 from .accounts import JobHistories, JobHistory

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...core.schema.values import JobId, NodeId
+from ...core.schema.ids import JobId, NodeId
 from ..processes.node import SimNode
 from ..story import InvariantViolation
 from ..surroundings.wires import SimRoutes

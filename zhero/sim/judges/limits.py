@@ -15,8 +15,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from ...codec.matching import read_param
+from ...core.schema.constraints import LimitSpec
 from ...core.schema.entries import Assigned, Unassigned
-from ...core.schema.values import JobId, LimitSpec, Run, RunReport, TaskSpec
+from ...core.schema.ids import JobId
+from ...core.schema.values import Run, RunReport, TaskSpec
 from ..processes.node import SimNode
 from ..scene import Scenario
 from ..story import InvariantViolation, TraceStep

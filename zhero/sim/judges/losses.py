@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from ...core.jobs.shard import Shard
-from ...core.schema.values import JobId, JobState
+from ...core.schema.ids import JobId
+from ...core.schema.values import JobState
 from ..processes.node import SimNode
 from ..story import InvariantViolation
 from .accounts import JobHistories, JobHistory

@@ -42,9 +42,10 @@ from ...core.schema.facts import (
     SuspicionCleared,
 )
 from ...core.schema.gossip import Heartbeat, IndirectPong, IndirectProbeResult, MemberUpdates, SyncMembers
+from ...core.schema.ids import NodeId
+from ...core.schema.members import Incarnation, MemberState, MemberUpdate
 from ...core.schema.messages import Frame, Message, ReturnJobs, RunsFinished, ShardMoved, WindowUpdate
 from ...core.schema.requests import PeerRequest, PeerResponse
-from ...core.schema.values import Incarnation, MemberState, MemberUpdate, NodeId
 from ..processes.node import SimNode
 from ..scene import Scenario
 from ..story import InvariantViolation, TraceStep, format_value

@@ -18,8 +18,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...core.schema.entries import Imported, ScheduleAdvanced
+from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
-from ...core.schema.values import NO_JOB, Run, TaskSpec
+from ...core.schema.values import Run, TaskSpec
 from ..processes.node import SimNode
 from ..scene import Scenario
 from ..story import InvariantViolation, TraceStep

@@ -14,6 +14,7 @@ from collections.abc import Container
 
 from ...core.api.gather import CLUSTER_QUERIES
 from ...core.schema.effects import Caller
+from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.requests import (
     AbandonRequest,
     Answer,
@@ -33,7 +34,7 @@ from ...core.schema.requests import (
     RetryDeadLetter,
     Stats,
 )
-from ...core.schema.values import NO_JOB, JobId, Outcome, Status, child_job_id
+from ...core.schema.values import Outcome, Status
 from ..processes.node import SimNode
 from ..scene import Scenario
 from ..story import InvariantViolation, format_value

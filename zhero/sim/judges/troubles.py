@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.effects import Emit
 from ...core.schema.facts import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TakeoverCompleted
-from ...core.schema.values import Incarnation, JobId, NodeId
+from ...core.schema.ids import JobId, NodeId
+from ...core.schema.members import Incarnation
 from ..processes.node import SimNode
 from ..story import TraceStep
 from ..surroundings.network import SimNetwork

@@ -15,6 +15,8 @@ from ...core.engine import Engine
 from ...core.limits import DURATION_MAX_MS, FULL_PERCENT, PRIORITY_MAX, Limits
 from ...core.schema.effects import Caller, Stop
 from ...core.schema.entries import Put
+from ...core.schema.ids import NO_JOB, JobId
+from ...core.schema.payloads import NO_PARAMS, carried_size
 from ...core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -38,7 +40,7 @@ from ...core.schema.requests import (
     RetryDeadLetter,
     Stats,
 )
-from ...core.schema.values import NO_JOB, NO_PARAMS, JobId, JobState, TaskSpec, carried_size
+from ...core.schema.values import JobState, TaskSpec
 from ..story import InvariantViolation, TraceStep, format_job_id, format_value
 from .books import CANCELLED, ModelJob, ModelState
 

@@ -15,20 +15,11 @@ from ...core.engine import Engine
 from ...core.jobs.history import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
 from ...core.schema.effects import Caller
+from ...core.schema.ids import NO_JOB, JobId, child_job_id
+from ...core.schema.members import Incarnation
+from ...core.schema.payloads import CarriedHeaders, carried_size
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
-from ...core.schema.values import (
-    NO_JOB,
-    SUCCEEDED,
-    CarriedHeaders,
-    Incarnation,
-    JobId,
-    JobState,
-    Outcome,
-    Scope,
-    Status,
-    carried_size,
-    child_job_id,
-)
+from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
 
 CANCELLED = Outcome(Status.CANCELLED)
 _SKIPPED = Outcome(Status.SKIPPED)

@@ -37,6 +37,7 @@ from ...core.schema.entries import (
     Revived,
     ScheduleAdvanced,
 )
+from ...core.schema.ids import JobId, child_job_id
 from ...core.schema.records import JobRecord
 from ...core.schema.requests import (
     NOTIFICATION_REF,
@@ -51,7 +52,7 @@ from ...core.schema.requests import (
     Refused,
     Stats,
 )
-from ...core.schema.values import Header, JobId, JobState, child_job_id
+from ...core.schema.values import Header, JobState
 from ...errors import Bug
 from ..story import InvariantViolation, TraceStep, format_value
 from .ledger import JobModel

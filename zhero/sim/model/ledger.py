@@ -17,19 +17,10 @@ from ...core.limits import Limits
 from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import BroadcastStarted, Done, PrimaryRejoined, ScheduleAdvanced
 from ...core.schema.facts import DeadLetterDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
+from ...core.schema.ids import NO_JOB, JobId, child_job_id
+from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import ActionResult
-from ...core.schema.values import (
-    NO_JOB,
-    NO_PARAMS,
-    Disposition,
-    JobId,
-    JobState,
-    Run,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-)
+from ...core.schema.values import Disposition, JobState, Run, RunReport, Status, TaskSpec
 from ..story import InvariantViolation, TraceStep, format_value
 from .answers import ReplyModel
 from .books import CANCELLED, ModelJob, ModelState

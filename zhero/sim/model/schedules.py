@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from ...core.engine import Engine
 from ...core.schema.effects import Caller
 from ...core.schema.entries import ScheduleAdvanced
+from ...core.schema.ids import NO_JOB, JobId, occurrence_id
 from ...core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -30,7 +31,7 @@ from ...core.schema.requests import (
     StartTask,
     StopTask,
 )
-from ...core.schema.values import NO_JOB, JobId, Outcome, Status, TaskSpec, occurrence_id
+from ...core.schema.values import Outcome, Status, TaskSpec
 from ..story import InvariantViolation, TraceStep, format_value
 from .books import ModelJob
 from .ledger import JobModel

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
+from ...core.schema.ids import IdSource, NodeId
+from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Message, Rejected
 from ...core.schema.requests import (
     AbandonRequest,
@@ -29,7 +31,6 @@ from ...core.schema.requests import (
     Leave,
     Welcome,
 )
-from ...core.schema.values import IdSource, Incarnation, MemberInfo, NodeId
 from ..surroundings.network import SimChannel, SimNetwork
 from ..workload import Workload
 

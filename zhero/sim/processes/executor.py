@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
-from ...core.schema.values import Disposition, JobId, Outcome, Run, RunReport, Status, interrupted_report
+from ...core.schema.ids import JobId
+from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, interrupted_report
 from ..story import InvariantViolation
 from ..workload import SimTask
 

@@ -33,10 +33,12 @@ from ...core.schema.effects import (
 )
 from ...core.schema.entries import Entry
 from ...core.schema.facts import DiskFailed, IdentityTaken
+from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault
+from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...core.schema.requests import AbandonRequest, Answer, Call, ClientRequest, Enqueue, Leave, LeaveResult
-from ...core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult, Run, RunReport, TaskSpec
+from ...core.schema.values import Run, RunReport, TaskSpec
 from ..model.invariants import (
     EngineChecker,
     FairnessChecker,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ...core.schema.values import NodeId, TaskSpec
+from ...core.schema.ids import NodeId
+from ...core.schema.values import TaskSpec
 from ..surroundings.clock import SimClock
 from ..surroundings.disk import SimDisk
 from .callers import SimLocalCaller

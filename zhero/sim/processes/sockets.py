@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
-from ...core.schema.values import Incarnation, MemberInfo, ProbeResult
 from ..surroundings.network import SimChannel, SimNetwork, SimProcess, SimSubscription
 
 _JOIN_CHANNEL_US = (3_000_000, 8_000_000)

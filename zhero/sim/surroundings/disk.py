@@ -21,6 +21,7 @@ from typing import Any, Literal
 
 from ...codec.records import packer
 from ...core.schema.effects import Persist
+from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import (
     AppendToSegment,
     ClusterMetadata,
@@ -36,7 +37,6 @@ from ...core.schema.journal import (
     consistent_subset,
     merge_chunks,
 )
-from ...core.schema.values import JobId, NodeId
 
 DurabilityLevel = Literal["process", "power"]
 _pack_chunk, _ = packer(JournalChunk, "portion")

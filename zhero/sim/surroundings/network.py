@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ...codec import frames as wire
+from ...core.schema.members import Incarnation, ProbeResult
 from ...core.schema.messages import Frame
-from ...core.schema.values import Incarnation, ProbeResult
 from ...errors import ZheroError
 from ..story import InvariantViolation
 from .wires import SimPipe, SimRoutes, WirePayload

@@ -6,8 +6,9 @@ import pytest
 
 from tests.unit.cluster import Cluster, T
 from zhero.core.limits import Limits
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import AwaitResult, Call, Enqueue, Refusal, Refused, StopTask
-from zhero.core.schema.values import NO_PARAMS, JobId
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,11 @@ import pytest
 
 from tests.conversations.harness import Node
 from tests.unit.cluster import form_cluster
+from zhero.core.schema.ids import NO_JOB, JobId
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, FindJob, JobList, Refusal, Refused
-from zhero.core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobState, TaskSpec
+from zhero.core.schema.schedules import SCHEDULE_TASK
+from zhero.core.schema.values import JobState, TaskSpec
 
 SPEC = TaskSpec(SCHEDULE_TASK)
 

@@ -12,6 +12,8 @@ from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Reply, Send
 from zhero.core.schema.facts import TaskMissing
+from zhero.core.schema.ids import NO_JOB, JobId, child_job_id, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     AbandonRequest,
     ActionResult,
@@ -34,20 +36,15 @@ from zhero.core.schema.requests import (
     StopTask,
 )
 from zhero.core.schema.values import (
-    NO_JOB,
-    NO_PARAMS,
     QUEUE_BY_STATE,
     Disposition,
     Failure,
-    JobId,
     JobInfo,
     JobState,
     Outcome,
     SortKey,
     Status,
     TaskSpec,
-    child_job_id,
-    keyed_id,
 )
 
 MAIL, SMS, CLEAN = TaskSpec("mail"), TaskSpec("sms"), TaskSpec("clean", "all")

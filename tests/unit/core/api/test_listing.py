@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.cluster import Cluster, Peer, form_cluster
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import CountJobs, JobCounts, JobList, Leave, ListJobs
-from zhero.core.schema.values import JobId
 
 
 def leave(cluster: Cluster, peer: Peer) -> None:

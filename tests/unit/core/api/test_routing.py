@@ -10,6 +10,8 @@ from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.api.routing import UNSURE_MS
 from zhero.core.failover.owner import VERIFY_AFTER_PAUSE_MS
 from zhero.core.limits import PROFILES, Limits
+from zhero.core.schema.ids import JobId, keyed_id, occurrence_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -31,7 +33,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_PARAMS, Disposition, JobId, Outcome, RunReport, Status, keyed_id, occurrence_id
+from zhero.core.schema.values import Disposition, Outcome, RunReport, Status
 
 ON_EACH_MEMBER = pytest.mark.parametrize("name", ["a", "b", "c"])
 """Make the call on each of three members: the owner, its backup, and a member that is neither."""

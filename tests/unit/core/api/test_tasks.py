@@ -10,8 +10,9 @@ from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.membership import roster
 from zhero.core.schema.facts import TaskMixed
 from zhero.core.schema.gossip import GetTaskTable
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
-from zhero.core.schema.values import JobId, TaskSpec
+from zhero.core.schema.values import TaskSpec
 
 SLOW = replace(TICK, frequency_ms=5_000)
 

@@ -11,11 +11,13 @@ from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
 from zhero.core.membership import membership
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import Replaced
 from zhero.core.schema.facts import JobMerged
+from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, Leave, LeaveResult, PauseJobs, Refusal, Refused
-from zhero.core.schema.values import Disposition, JobId, LimitSpec, TaskSpec, UniqueRule, format_job_id
+from zhero.core.schema.values import Disposition, TaskSpec
 
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))

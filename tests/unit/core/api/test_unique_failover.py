@@ -13,8 +13,9 @@ import pytest
 
 from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
+from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.requests import Accepted, Enqueue, Leave
-from zhero.core.schema.values import TaskSpec, UniqueRule
+from zhero.core.schema.values import TaskSpec
 
 TASKS = tuple(
     TaskSpec(then, result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), then))

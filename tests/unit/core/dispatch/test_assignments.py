@@ -14,8 +14,9 @@ from zhero.core.membership.membership import Membership
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import Assigned, Put
 from zhero.core.schema.messages import AppendEntries, AssignJobs, CheckAssignments, ReturnJobs, WindowUpdate
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
-from zhero.core.schema.values import NO_PARAMS, TaskSpec
+from zhero.core.schema.values import TaskSpec
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])

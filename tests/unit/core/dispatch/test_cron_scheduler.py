@@ -11,6 +11,8 @@ from tests.conversations.harness import Node
 from tests.unit.cluster import Cluster
 from zhero.core.dispatch.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
 from zhero.core.schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from zhero.core.schema.ids import occurrence_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -25,7 +27,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_PARAMS, Disposition, Outcome, Run, Status, TaskSpec, occurrence_id
+from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
 from zhero.errors import TaskInvalid
 
 START_MS = 1_790_000_012_345

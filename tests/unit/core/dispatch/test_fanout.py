@@ -9,6 +9,8 @@ import pytest
 from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
 from tests.unit.cluster import ALL, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
+from zhero.core.schema.ids import JobId, child_job_id, keyed_id
+from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
 from zhero.core.schema.requests import (
     ActionResult,
     AwaitResult,
@@ -18,19 +20,7 @@ from zhero.core.schema.requests import (
     JobResult,
     RetryDeadLetter,
 )
-from zhero.core.schema.values import (
-    ENCODED_NONE,
-    NO_PARAMS,
-    Disposition,
-    Failure,
-    JobId,
-    JobState,
-    Outcome,
-    Status,
-    TaskSpec,
-    child_job_id,
-    keyed_id,
-)
+from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Status, TaskSpec
 
 CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)

@@ -11,6 +11,7 @@ from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION
 from zhero.core.membership import membership
+from zhero.core.schema.ids import NO_JOB, JobId, step_id
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
@@ -21,20 +22,8 @@ from zhero.core.schema.requests import (
     Refused,
     RetryDeadLetter,
 )
-from zhero.core.schema.values import (
-    NO_JOB,
-    WORKFLOW_TASK,
-    Disposition,
-    JobId,
-    JobState,
-    Outcome,
-    Run,
-    Status,
-    StepInput,
-    StepSpec,
-    TaskSpec,
-    step_id,
-)
+from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
+from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
 
 FLOW = TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000)
 

@@ -15,21 +15,10 @@ import pytest
 
 from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
+from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
-from zhero.core.schema.values import (
-    NO_JOB,
-    WORKFLOW_TASK,
-    Disposition,
-    Failure,
-    JobId,
-    JobState,
-    Outcome,
-    Run,
-    Status,
-    StepInput,
-    StepSpec,
-    TaskSpec,
-)
+from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Run, Status, TaskSpec
+from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
 
 SPECS = (
     TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000),

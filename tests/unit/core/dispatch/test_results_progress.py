@@ -6,8 +6,9 @@ from functools import partial
 
 from tests.conversations.harness import FAILURE, Node
 from tests.unit.cluster import Peer, T, form_cluster
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import FindJob, JobList
-from zhero.core.schema.values import Disposition, JobId, Progress
+from zhero.core.schema.values import Disposition, Progress
 
 HALF = Progress(1, 2, "half")
 

@@ -10,6 +10,8 @@ from tests.conversations.harness import ME, START_MS, Node
 from zhero.core.dispatch.scheduler import DUE_MAX_COUNT
 from zhero.core.schema.effects import Reply
 from zhero.core.schema.facts import TaskScheduled, TaskUnscheduled
+from zhero.core.schema.ids import child_job_id, occurrence_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -25,17 +27,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    Disposition,
-    JobState,
-    Outcome,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-    occurrence_id,
-)
+from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
 
 MAIL = TaskSpec("mail")
 TICK = TaskSpec("tick", frequency_ms=1000)

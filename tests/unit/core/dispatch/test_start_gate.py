@@ -11,10 +11,10 @@ from tests.unit.test_recovery import crash, restart
 from tests.unit.test_replication import backup_of, cluster_with_slotless_primary
 from zhero.core.membership import membership
 from zhero.core.schema.effects import Send, Start
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.messages import AssignJobs, ReplicaAck
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Leave, LeaveResult
-from zhero.core.schema.values import JobId
 
 SLOW_MS = 300
 

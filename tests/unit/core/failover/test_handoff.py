@@ -17,7 +17,10 @@ from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send
 from zhero.core.schema.facts import JobFinished, PeerDied, PeerSuspected, Rejoined
 from zhero.core.schema.gossip import SyncMembers
+from zhero.core.schema.ids import JobId, NodeId, child_job_id
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame, HandoffChunk, HandoffRefused, Message
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     NOTIFICATION_REF,
     Accepted,
@@ -37,20 +40,7 @@ from zhero.core.schema.requests import (
     StopTask,
     Welcome,
 )
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    SUCCEEDED,
-    Disposition,
-    Failure,
-    Incarnation,
-    JobId,
-    NodeId,
-    Outcome,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-)
+from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status, TaskSpec
 from zhero.sim.surroundings.disk import SimDisk
 
 

@@ -8,9 +8,11 @@ from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.core.failover.doubts import HANDOFF_WAIT_MS
 from zhero.core.schema.facts import JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.members import MemberState, MemberUpdate
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryDeadLetter
-from zhero.core.schema.values import JobId, JobState, MemberState, MemberUpdate
+from zhero.core.schema.values import JobState
 
 
 def partition(cluster: Cluster, *alone: str) -> None:

@@ -15,9 +15,10 @@ from zhero.core.membership.roster import MemberList
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import OwnerChanged
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
 from zhero.core.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk
 from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
-from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, ShardId
 
 
 def owners(cluster: Cluster) -> set[str]:

@@ -16,9 +16,10 @@ from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import MemberList
 from zhero.core.schema.facts import TakeoverCompleted
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
-from zhero.core.schema.values import Incarnation, JobId, MemberInfo, NodeId, ShardId
 from zhero.sim.surroundings.disk import SimDisk
 
 SLOW_MS = 60_000

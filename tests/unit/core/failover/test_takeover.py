@@ -11,7 +11,9 @@ import pytest
 from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.facts import JobFinished, OwnerChanged, TakeoverCompleted
+from zhero.core.schema.ids import JobId, child_job_id
 from zhero.core.schema.messages import ActiveAssignments
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
@@ -26,17 +28,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    Disposition,
-    JobId,
-    JobState,
-    Outcome,
-    RunReport,
-    Status,
-    TaskSpec,
-    child_job_id,
-)
+from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
 
 
 def survivors(cluster: Cluster) -> list[Peer]:

@@ -14,10 +14,12 @@ from tests.unit.cluster import Cluster, StartedRun, T, form_cluster
 from tests.unit.test_recovery import crash, restart
 from zhero.codec.values import encode
 from zhero.core.journal import writer
+from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.effects import Start
 from zhero.core.schema.entries import Replaced
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, ClusterStatus, GetStatus, Leave, PauseJobs
-from zhero.core.schema.values import Disposition, JobId, LimitSpec, Outcome, RunReport, Status, TaskSpec
+from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
 THREE = TaskSpec("three", limits=(LimitSpec("three()", running=3),))
 WORKS_MS = 20

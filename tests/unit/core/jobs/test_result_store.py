@@ -8,8 +8,10 @@ import pytest
 
 from zhero.core.jobs.history import ResultStore
 from zhero.core.limits import TOMBSTONE_MS, Limits
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, Incarnation, JobId, NodeId, Outcome, Status
+from zhero.core.schema.values import SUCCEEDED, Outcome, Status
 
 FAILED = Outcome(Status.FAILED)
 ME = Incarnation(NodeId(b"n" * 16), 1, 0)

@@ -29,22 +29,10 @@ from zhero.core.schema.entries import (
     ScheduleStopped,
     Unassigned,
 )
+from zhero.core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.records import Chunk, FinishedBatch, StoredResult
-from zhero.core.schema.values import (
-    NO_JOB,
-    SUCCEEDED,
-    Failure,
-    Header,
-    Incarnation,
-    JobId,
-    JobState,
-    NodeId,
-    Outcome,
-    ShardId,
-    Status,
-    child_job_id,
-    occurrence_id,
-)
+from zhero.core.schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Status
 from zhero.errors import Bug
 
 ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))

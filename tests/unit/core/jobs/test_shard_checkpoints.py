@@ -9,9 +9,10 @@ from tests.unit.cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.membership import membership
 from zhero.core.schema.entries import CheckpointSaved
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import ActionResult, Refused, SaveCheckpoint
-from zhero.core.schema.values import Disposition, JobId
+from zhero.core.schema.values import Disposition
 
 PAGE = b"\x28"
 

@@ -33,19 +33,11 @@ from zhero.core.schema.entries import (
     ScheduleSet,
     Unassigned,
 )
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk, JobRecord
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    SUCCEEDED,
-    Header,
-    Incarnation,
-    JobId,
-    JobState,
-    NodeId,
-    Outcome,
-    ShardId,
-    Status,
-)
+from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from zhero.errors import Bug
 
 ME = Incarnation(NodeId(b"n" * 16), 1, 0)

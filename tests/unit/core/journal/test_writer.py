@@ -13,9 +13,11 @@ from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Assigned, Done, Put
 from zhero.core.schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
+from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, Leave, LeaveResult
-from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, JobId
+from zhero.core.schema.values import SUCCEEDED
 
 WAIT_MS = 1_000
 AT_ONCE_MS = 20

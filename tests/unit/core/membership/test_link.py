@@ -9,9 +9,10 @@ from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
 from zhero.core.membership.link import ACK_DELAY_MS, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
 from zhero.core.schema.effects import Outbox, Send
 from zhero.core.schema.gossip import Ping, Pong
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import Frame, Message, ReportsAcked
 from zhero.core.schema.requests import CountJobs, JobCounts
-from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 LAN = PROFILES["lan"]
 FAST_RESEND_MS = LAN.resend_ms // FAST_RESEND_DIVISOR

@@ -12,8 +12,10 @@ from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
 from zhero.core.membership.roster import MemberList
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import MajorityLost, MajorityRegained
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
-from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, TaskSpec
+from zhero.core.schema.values import TaskSpec
 
 MAJORITY = Limits(majority=True)
 LAN = PROFILES["lan"]

@@ -1,7 +1,8 @@
 """The task table hash, which members of different releases compare."""
 
 from zhero.core.membership.roster import hash_task_table
-from zhero.core.schema.values import LimitSpec, Pause, TaskSpec, UniqueRule
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.values import Pause, TaskSpec
 
 
 def test_hash_of_nested_options_matches_release_0_2_0() -> None:

@@ -24,7 +24,10 @@ from zhero.core.schema.facts import (
     SuspicionCleared,
 )
 from zhero.core.schema.gossip import IndirectProbe, MemberUpdates, Ping, SyncMembers
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
@@ -40,20 +43,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     ListJobs,
 )
-from zhero.core.schema.values import (
-    NO_PARAMS,
-    SUCCEEDED,
-    Disposition,
-    Incarnation,
-    JobId,
-    JobState,
-    MemberState,
-    MemberUpdate,
-    NodeId,
-    ProbeResult,
-    RunReport,
-    TaskSpec,
-)
+from zhero.core.schema.values import SUCCEEDED, Disposition, JobState, RunReport, TaskSpec
 
 LAN = PROFILES["lan"]
 HELLO = TaskSpec("hello")

@@ -11,6 +11,7 @@ from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS
 from zhero.core.membership.pauses import Pauses
 from zhero.core.schema.facts import OccurrenceSkipped, TaskPaused
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     ActionResult,
     CancelJob,
@@ -22,7 +23,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import NO_PARAMS, Disposition, Pause, TaskSpec
+from zhero.core.schema.values import Disposition, Pause, TaskSpec
 
 START_MS = 1_790_000_012_345
 MAIL, OTHER = TaskSpec("mail"), TaskSpec("other")

@@ -9,9 +9,12 @@ import pytest
 from tests.unit.cluster import Cluster, Peer, form_cluster
 from zhero.core.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
 from zhero.core.schema.facts import PeerMisbehaved
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import AppendEntries, Frame, Message, ReplicaAck, ShardMoved, SnapshotChunk
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, Header, Incarnation, JobId, NodeId, ShardId
+from zhero.core.schema.values import SUCCEEDED, Header
 
 T = Header("t")
 J = JobId(9 << 64)

@@ -9,7 +9,9 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import MERGED_MAX_BYTES, MERGED_MAX_COUNT, ShardLog
 from zhero.core.schema.entries import Assigned, Entry, Put
-from zhero.core.schema.values import Header, Incarnation, JobId, NodeId
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
+from zhero.core.schema.values import Header
 
 ME = Incarnation(NodeId(b"m" * 16), 1, 0)
 HEADER = Header("t")

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.schema.values import (
+from zhero.core.schema.ids import (
     NO_JOB,
     IdSource,
     JobId,
     NodeId,
     child_job_id,
-    deadline_after,
-    earliest,
     format_job_id,
     keyed_id,
     occurrence_id,
     parse_job_id,
-    time_until,
 )
+from zhero.core.schema.timestamps import deadline_after, earliest, time_until
 
 NODES = [NodeId(bytes([number]) * 16) for number in range(3)]
 

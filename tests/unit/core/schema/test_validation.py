@@ -21,10 +21,13 @@ from zhero.core.limits import (
 )
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.facts import PeerMisbehaved
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import ActiveAssignment, Frame, OwnerAnnouncement
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted
 from zhero.core.schema.validation import is_valid_spec
-from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, NodeId, Run, ShardId, TaskSpec
+from zhero.core.schema.values import Header, Run, TaskSpec
 
 SPEC = TaskSpec("new")
 HEADER = Header("t", "any", 0)

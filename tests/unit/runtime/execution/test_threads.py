@@ -15,7 +15,8 @@ from typing import Any, Self
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run, RunReport, Status, format_job_id
+from zhero.core.schema.ids import JobId, format_job_id
+from zhero.core.schema.values import SUCCEEDED, Disposition, Header, Run, RunReport, Status
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
 from zhero.runtime.execution.backoff import Backoff

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from zhero.core.schema.values import Disposition, format_job_id
+from zhero.core.schema.ids import format_job_id
+from zhero.core.schema.values import Disposition
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
 

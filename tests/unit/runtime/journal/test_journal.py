@@ -35,6 +35,7 @@ from zhero.core.limits import Limits
 from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
+from zhero.core.schema.constraints import RateLimiterState
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import (
     Assigned,
@@ -48,6 +49,7 @@ from zhero.core.schema.entries import (
     RetryAt,
     ScheduleSet,
 )
+from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.journal import (
     AppendToSegment,
     ClusterMetadata,
@@ -57,18 +59,9 @@ from zhero.core.schema.journal import (
     DiskFault,
     StoredSegment,
 )
+from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import (
-    SUCCEEDED,
-    Header,
-    Incarnation,
-    JobId,
-    MemberInfo,
-    NodeId,
-    Outcome,
-    RateLimiterState,
-    Status,
-)
+from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver import open_journal_in
 from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir

@@ -15,8 +15,9 @@ import zmq
 
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Incarnation, NodeId
 from zhero.runtime.network.heart import HeartbeatConfig, HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context

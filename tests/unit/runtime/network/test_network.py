@@ -21,8 +21,9 @@ from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Secret
 from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from zhero.core.schema.gossip import Heartbeat, Ping
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult
 from zhero.errors import BindFailed, RuntimeDirInvalid
 from zhero.runtime.network import network as module
 from zhero.runtime.network.gate import Gate

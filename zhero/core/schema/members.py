@@ -1,0 +1,111 @@
+"""Values that identify and describe cluster members and their shards.
+
+A member is a process that has joined the cluster. A shard is the set of jobs for which one member, its primary, makes
+all decisions.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Literal, NamedTuple
+
+from ..lazy_dataclass import dataclass
+from .ids import NodeId
+
+ShardName = Literal["own", "delayed"]
+"""The kind of a shard. The codec rejects other values, because members remember shard ids for a long time."""
+
+
+class Incarnation(NamedTuple):
+    """One period of a node's membership in the cluster. Members always address each other by incarnation.
+
+    A node gets a new incarnation when it restarts, and when it rejoins after its peers declared it dead.
+
+    Attributes:
+        node: The id of the node.
+        boot: When the process started, in ms since the epoch. Increases with every restart.
+        rejoin_count: How often this process has rejoined.
+    """
+
+    node: NodeId
+    boot: int
+    rejoin_count: int
+
+
+@dataclass(frozen=True, slots=True)
+class MemberInfo:
+    """The identity and addresses of a member, as its peers see them.
+
+    Attributes:
+        endpoint: The address at which the member accepts connections.
+        heartbeat_endpoint: The address at which it publishes heartbeats; empty if no other node can join it.
+        is_advertised: The user configured the endpoints (for example, a proxy or a container's host), so a refused
+            connection does not prove that the process is gone.
+        secret_id: Identifies which of the cluster's secrets the member listens with; empty if it uses none.
+    """
+
+    incarnation: Incarnation
+    name: str
+    endpoint: str
+    pid: int
+    version: str
+    heartbeat_endpoint: str = ""
+    is_advertised: bool = False
+    secret_id: str = ""
+
+
+class MemberState(Enum):
+    """The state of a member according to the failure detector. DEAD and LEFT are final for an incarnation."""
+
+    ALIVE = "alive"
+    SUSPECT = "suspect"
+    DEAD = "dead"
+    LEFT = "left"
+
+
+class ProbeResult(Enum):
+    """The result of opening a plain TCP connection to a member's address.
+
+    Attributes:
+        UNKNOWN: Inconclusive: the connection was accepted, or it timed out.
+        REFUSED: The connection was refused. Either no process listens there, or a firewall rejects it.
+        GONE: No process listens there. This is certain, because the address belongs to the local host.
+    """
+
+    UNKNOWN = "unknown"
+    REFUSED = "refused"
+    GONE = "gone"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberUpdate:
+    """A gossip statement about the state of one member, which may be the sender itself.
+
+    Attributes:
+        refute_count: How often the member has refuted a suspicion. Only the member itself may increase the count, and a
+            higher count overrides only a suspicion, never a death.
+        join_number: The member's position in the order of joining, from 1 (the oldest); 0 if it has not joined yet.
+        is_confirmed: For a dead member: its process ended while it was still reachable, so it cannot have done work
+            that its peers do not know of.
+    """
+
+    member: MemberInfo
+    state: MemberState
+    refute_count: int
+    join_number: int
+    is_confirmed: bool = False
+
+
+class ShardId(NamedTuple):
+    """The identity of a shard under one primary. A shard is fenced as a whole, by this id.
+
+    Attributes:
+        name: "own" for a member's own shard, or "delayed" for the shard whose primary is elected.
+        primary: The member that appends to the shard's log.
+        term: For the delayed shard, increases with each new owner. For a member's own shard, increases each time the
+            member hands its shard off within one incarnation.
+    """
+
+    name: ShardName
+    primary: Incarnation
+    term: int

@@ -1,0 +1,28 @@
+"""The data that a caller attaches to a job: encoded arguments and carried headers, and their sizes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from operator import itemgetter
+
+from .ids import JobId
+
+CarriedHeaders = tuple[tuple[str, str], ...]
+"""Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
+ENCODED_NONE = b"\xc0"
+"""The encoded form of `None`."""
+NO_PARAMS = b"\x80"
+"""The encoded form of an empty set of arguments."""
+
+
+_PARAMS = itemgetter(1)
+
+
+def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
+    """Return the total size of the jobs' encoded arguments, in bytes."""
+    return sum(map(len, map(_PARAMS, jobs)))
+
+
+def carried_size(carried: CarriedHeaders) -> int:
+    """Return the total size of the names and values of the carried headers, in bytes."""
+    return sum([len(text.encode(errors="replace")) for header in carried for text in header])
