@@ -27,7 +27,7 @@ import sys
 from collections.abc import Sequence
 
 from tests.chaos import kills
-from tests.chaos.herd import TrialFailed
+from tests.chaos.supervisor import TrialFailed
 from zhero.core.limits import PROFILES
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run

@@ -45,9 +45,9 @@ from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.sim.judges.members import find_disagreement
-from zhero.sim.scene import Scenario
-from zhero.sim.world import Simulation
+from zhero.sim.checkers.membership import find_disagreement
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
 

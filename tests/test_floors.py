@@ -39,15 +39,15 @@ django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__
 demo
-sim.sometimes sim.workload
-sim.story
-sim.model sim.surroundings
-sim.scene
+sim.coverage sim.workload
+sim.trace
+sim.model sim.environment
+sim.scenario
 sim.processes
-sim.judges
+sim.checkers
 sim.faults
-sim.world
-sim.failed sim.seeds
+sim.simulation
+sim.failed sim.runner
 sim.__main__
 """
 """Lowest first."""
@@ -195,7 +195,7 @@ SMALL = """
 errors config
 core.values
 core.jobs
-runtime.driver sim.world
+runtime.driver sim.simulation
 sim.late
 node
 __init__

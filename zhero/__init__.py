@@ -54,17 +54,17 @@ from .errors import (
     TooMany,
     ZheroError,
 )
+from .hosting.serving import run, serve
 from .node import Node
-from .planning import Plan
 from .runtime.execution.backoff import Backoff
 from .runtime.execution.context import Context, current
-from .serving import run, serve
+from .tasks.draft import Draft
 from .tasks.flow import Flow, FlowStep
 from .tasks.job import Job
 from .tasks.job_filter import JobFilter
 from .tasks.limits import Limit
 from .tasks.middleware import Carry, EnqueueContext, Middleware
-from .tasks.origin import Draft
+from .tasks.schedule_api import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
 from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent

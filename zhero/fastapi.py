@@ -35,8 +35,8 @@ from fastapi.responses import StreamingResponse
 
 from . import node as nodes
 from .cluster.project import find_project
+from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
-from .logger import LOG
 from .tasks.decorator import task
 from .tasks.function_names import function_name
 from .tasks.internals import internals

@@ -21,11 +21,11 @@ from flask.cli import ScriptInfo
 
 from .client import Client
 from .core.schema.requests import Answer, Call
+from .diagnostics.logger import LOG
 from .errors import NotReached, NotRunning
-from .logger import LOG
+from .hosting.worker_boot import after_loading
 from .node import Node
 from .tasks.task import Task
-from .worker_boot import after_loading
 
 __all__ = ["Zhero"]
 

@@ -39,10 +39,10 @@ from .core.schema.requests import (
 )
 from .core.schema.values import JobInfo, Queue, SortKey
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
-from .planning import ScheduleApi
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
+from .tasks.schedule_api import ScheduleApi
 from .tasks.task import Task
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 from .views.refusals import error_from_refusal

@@ -25,14 +25,14 @@ from typing import Any, Self, TypeVar, cast
 from ._version import __version__
 from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
-from .core.schema.facts import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
+from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
 from .core.schema.requests import Answer, Call
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
+from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .hub import Hub
-from .logger import LOG
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
 from .runtime.driver import Driver, DriverSetup, open_journal_in
@@ -47,14 +47,14 @@ from .runtime.network.network import NetworkConfig
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .tasks.decorator import task
+from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
 from .tasks.internals import internals
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
-from .tasks.origin import Draft
-from .tasks.plans import RuntimeSchedule
 from .tasks.running_nodes import running_nodes
+from .tasks.schedules import RuntimeSchedule
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
 from .views.events import BUFFER_MAX_COUNT, Events, to_public_event

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
+from .hosting.substitute import redirect_nodes_to
 from .node import Node
-from .substitute import redirect_nodes_to
 from .tasks.loader import load
 from .testing import TestNode
 

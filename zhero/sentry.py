@@ -31,7 +31,7 @@ from .runtime.cron import split_zone
 from .runtime.execution.context import RUNNING, Context, RunningJob, current
 from .runtime.execution.results import decode_params
 from .tasks.middleware import EnqueueContext, Middleware
-from .tasks.plans import RuntimeSchedule
+from .tasks.schedules import RuntimeSchedule
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
 from .views.redaction import Redactor
 

@@ -15,8 +15,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
+from .diagnostics.logger import LOG
 from .errors import TaskInvalid
-from .logger import LOG
 from .settings.process_kind import is_test
 from .tasks.internals import internals
 from .tasks.prepared import PreparedJob

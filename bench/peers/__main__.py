@@ -13,10 +13,10 @@ from pathlib import Path
 
 from ..measure import BenchmarkError, Plan, Report, make_parser, plan_from_args
 from . import __doc__ as question
+from .deployment import redis_program
 from .environments import ROOT, PeerUnavailable, prepare_environment, versions
 from .kill import run_kill_trial
 from .rows import Amounts, measure_round
-from .stage import redis_program
 from .systems import NAMES, SYSTEMS, System
 from .tables import Results, as_json, format_results, measures
 

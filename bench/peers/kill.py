@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..measure import BenchmarkError
+from .deployment import Deployment, Mark, session_of
 from .rows import TIMEOUT_S, WARM_UP
-from .stage import Deployment, Mark, session_of
 from .systems import System
 
 SLOTS = 4

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from ..measure import BenchmarkError, percentile
-from .stage import Deployment, resident_bytes
+from .deployment import Deployment, resident_bytes
 from .systems import System
 
 SUSTAINED, CLIENTS = "sustained", "500 clients"

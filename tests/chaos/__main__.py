@@ -22,8 +22,8 @@ from zhero.core.limits import PROFILES
 
 from . import kills
 from .blackouts import BlackoutResult, run_blackouts
-from .herd import TrialFailed
 from .storm import storm
+from .supervisor import TrialFailed
 
 FAULTS_COUNT = 11
 """Number of faults in one storm, which is one of each kind."""

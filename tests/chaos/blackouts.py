@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 import zhero
 from zhero.core.limits import PROFILES
 
-from .herd import Timeout, TrialFailed, run_trial, trial_directory
 from .rolling import CLIENTS, PAUSE_S, POLL_S, ProcessCluster
 from .run_log import Fault, LogReader, check_logs
+from .supervisor import Timeout, TrialFailed, run_trial, trial_directory
 
 NODES = 3
 LOADED_S = (0.3, 2.0)

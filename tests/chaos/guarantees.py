@@ -19,7 +19,7 @@ size of the named trials. The trials, and what their size counts:
 - `all`: broadcasts during which one node is killed, one is blocked and one joins.
 
 The command prints measurements and violations, and exits with 1 if there is a violation. Every trial also checks that
-no job is lost, or repeated without a kill. `bench.kills` and `bench.spread` report more detailed figures.
+no job is lost, or repeated without a kill. `bench.kills` and `bench.distribution` report more detailed figures.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from zhero.core.limits import PROFILES
 
-from . import kills, spread
-from .herd import TrialFailed
+from . import distribution, kills
+from .supervisor import TrialFailed
 
 RECOVERY_MAX_S = 1.0
 """Limit for the median time from a kill until another node starts the first affected job."""
@@ -63,7 +63,7 @@ def recovery_violations(measured: kills.KillResult) -> list[str]:
     return [f"median recovery time is {median_s:.3f} s"] if median_s >= RECOVERY_MAX_S else []
 
 
-def bounds_violations(result: spread.DistributionResult) -> list[str]:
+def bounds_violations(result: distribution.DistributionResult) -> list[str]:
     """Return a violation if any measured value was out of bounds."""
     return [f"{result.out_of_bounds} of {len(result.values)} beyond the bounds"] if result.out_of_bounds else []
 
@@ -120,7 +120,7 @@ async def shares(size: int, profile: str) -> list[str]:
     violations: list[str] = []
     for workers in WORKERS:
         for full in (False, True):
-            result = await spread.shares(size, workers, full=full, profile=profile)
+            result = await distribution.shares(size, workers, full=full, profile=profile)
             name = f"{'/'.join(map(str, workers))} workers, {'full' if full else 'low'} load"
             print_stats(f"{name}: worst ratio to the fair share", [abs(value - 1) + 1 for value in result.values], "")
             violations += [f"{name}: {what}" for what in bounds_violations(result)]
@@ -128,19 +128,19 @@ async def shares(size: int, profile: str) -> list[str]:
 
 
 async def single(size: int, profile: str) -> list[str]:
-    found = [(await spread.single_periodic_task(profile)).values[0] for _ in range(size)]
-    print(f"  at least {min(found):.0f} processes ran one of {spread.OCCURRENCES_COUNT} occurrences")
+    found = [(await distribution.single_periodic_task(profile)).values[0] for _ in range(size)]
+    print(f"  at least {min(found):.0f} processes ran one of {distribution.OCCURRENCES_COUNT} occurrences")
     return []
 
 
 async def flood(size: int, profile: str) -> list[str]:
-    result = await spread.flood(size, profile=profile)
+    result = await distribution.flood(size, profile=profile)
     print_stats("until the urgent and the due job start", result.values)
     return bounds_violations(result)
 
 
 async def drain(size: int, profile: str) -> list[str]:
-    result = await spread.drain(size, JOINERS, profile=profile)
+    result = await distribution.drain(size, JOINERS, profile=profile)
     print(
         f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in result.values)}; {result.jobs} jobs, each once"
     )
@@ -148,13 +148,13 @@ async def drain(size: int, profile: str) -> list[str]:
 
 
 async def once(size: int, profile: str) -> list[str]:
-    result = await spread.joins_and_leaves(size, profile=profile)
+    result = await distribution.joins_and_leaves(size, profile=profile)
     print(f"  {result.jobs} jobs, each once; {result.values[0]:.0f} us per job")
     return []
 
 
 async def everywhere(size: int, profile: str) -> list[str]:
-    result = await spread.everywhere(size, profile)
+    result = await distribution.everywhere(size, profile)
     print_stats("time until the result", result.values)
     return []
 

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from .herd import Child, Supervisor, TrialFailed, supervise
 from .run_log import Run
+from .supervisor import Child, Supervisor, TrialFailed, supervise
 
 PRIMARY_JOBS = 10_000
 DELAYED_JOBS = 1_000

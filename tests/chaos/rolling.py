@@ -26,8 +26,8 @@ import zhero
 from zhero.cluster.secrets import generate
 from zhero.core.limits import PROFILES
 
-from .herd import ROOT, TIMEOUT_S, Timeout, TrialFailed, run_trial, trial_directory
 from .run_log import LogReader, LogWriter, check_logs
+from .supervisor import ROOT, TIMEOUT_S, Timeout, TrialFailed, run_trial, trial_directory
 
 NODES = 3
 CLIENTS = 4

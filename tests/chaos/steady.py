@@ -24,9 +24,9 @@ from pathlib import Path
 
 from zhero.core.limits import PROFILES
 
-from .herd import Timeout, run_trial, trial_directory
 from .rolling import CLIENTS, POLL_S, ProcessCluster
 from .run_log import Fault, LogReader, check_logs
+from .supervisor import Timeout, run_trial, trial_directory
 
 NODES = 4
 EVERY_S = 20.0

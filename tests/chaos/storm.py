@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from zhero.core.limits import PROFILES
 
-from .herd import Child, Supervisor, supervise
+from .supervisor import Child, Supervisor, supervise
 
 NODES = 5
 NODES_MAX = 7

@@ -1,4 +1,4 @@
-"""One short round of each load distribution trial. `python -m bench.spread` runs more and prints figures."""
+"""One short round of each load distribution trial. `python -m bench.distribution` runs more and prints figures."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from . import spread
+from . import distribution
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
@@ -16,22 +16,22 @@ FAST = "fast"
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("workers", [(8, 8, 8), (1, 2, 4)])
 def test_load_is_proportional_to_slots(workers: tuple[int, ...], full: bool) -> None:
-    found = asyncio.run(spread.shares(1, workers, full=full, profile=FAST))
-    assert (found.jobs, found.out_of_bounds) == (spread.JOBS, 0), found.values
+    found = asyncio.run(distribution.shares(1, workers, full=full, profile=FAST))
+    assert (found.jobs, found.out_of_bounds) == (distribution.JOBS, 0), found.values
 
 
 def test_single_periodic_task_rotates_between_nodes() -> None:
-    assert asyncio.run(spread.single_periodic_task(FAST)).jobs == spread.OCCURRENCES_COUNT
+    assert asyncio.run(distribution.single_periodic_task(FAST)).jobs == distribution.OCCURRENCES_COUNT
 
 
 def test_flood_does_not_delay_other_jobs() -> None:
     """The limit is one second here, because the machine may be busy. The flood takes longer than that."""
-    assert asyncio.run(spread.flood(1, within_s=1, profile=FAST)).out_of_bounds == 0
+    assert asyncio.run(distribution.flood(1, within_s=1, profile=FAST)).out_of_bounds == 0
 
 
 def test_each_job_runs_once_while_nodes_join_and_leave() -> None:
-    assert asyncio.run(spread.joins_and_leaves(3_000, 0.7, profile=FAST)).jobs == 3_000
+    assert asyncio.run(distribution.joins_and_leaves(3_000, 0.7, profile=FAST)).jobs == 3_000
 
 
 def test_broadcast_reports_the_outcome_on_each_member() -> None:
-    assert asyncio.run(spread.everywhere(1, FAST)).jobs == 1
+    assert asyncio.run(distribution.everywhere(1, FAST)).jobs == 1

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from . import __main__ as command
-from .herd import TrialFailed, supervise
 from .run_log import RUN_LOG, LogWriter
+from .supervisor import TrialFailed, supervise
 
 
 async def trial(error: BaseException | None) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from . import guarantees, kills, spread
-from .herd import TrialFailed
+from . import distribution, guarantees, kills
+from .supervisor import TrialFailed
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
@@ -23,15 +23,15 @@ def test_violations_are_printed_and_set_the_exit_code(
     async def slow(rounds: int, profile: str) -> kills.KillResult:
         return kills.KillResult(recovery_s=[0.2, 1.4, 1.5], late_s=[0.1, 0.1, 0.1])
 
-    async def uneven(rounds: int, profile: str) -> spread.DistributionResult:
-        return spread.DistributionResult(values=[0.1, 0.3], out_of_bounds=1)
+    async def uneven(rounds: int, profile: str) -> distribution.DistributionResult:
+        return distribution.DistributionResult(values=[0.1, 0.3], out_of_bounds=1)
 
-    async def lost(rounds: int, profile: str) -> spread.DistributionResult:
+    async def lost(rounds: int, profile: str) -> distribution.DistributionResult:
         raise TrialFailed("1 job was lost")
 
     monkeypatch.setattr(kills, "kill_workers", slow)
-    monkeypatch.setattr(spread, "flood", uneven)
-    monkeypatch.setattr(spread, "everywhere", lost)
+    monkeypatch.setattr(distribution, "flood", uneven)
+    monkeypatch.setattr(distribution, "everywhere", lost)
     assert guarantees.main(["worker", "flood", "all"]) == 1
     output = [line for line in capsys.readouterr().out.splitlines() if "FAILED" in line]
     assert [line.partition("FAILED: ")[2].rpartition(", ")[0] for line in output] == [

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from .herd import supervise
 from .storm import Storm
+from .supervisor import supervise
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 

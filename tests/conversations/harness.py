@@ -32,7 +32,7 @@ from zhero.core.limits import Limits
 from zhero.core.membership.pauses import ParamsMatcher
 from zhero.core.membership.pauses import never_matches as matches_never
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
-from zhero.core.schema.facts import (
+from zhero.core.schema.events import (
     DeadLetterDropped,
     EngineEvent,
     JobFinished,

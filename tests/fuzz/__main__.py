@@ -20,7 +20,7 @@ import asyncio
 import logging
 import sys
 
-from tests.fuzz import decoding, mad, port
+from tests.fuzz import byzantine, decoding, port
 
 ROUNDS = 200
 """Number of 50 ms rounds in which the faulty member sends messages."""
@@ -50,7 +50,7 @@ def fuzz_members(count: int, seed: int) -> None:
     sent_count = 0
     for number in range(seed, seed + count):
         try:
-            sent_count += mad.run_byzantine_member(number, ROUNDS)
+            sent_count += byzantine.run_byzantine_member(number, ROUNDS)
         except BaseException:
             report(f"byzantine member: failed with seed {number}")
             raise

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from . import decoding, mad, port
+from . import byzantine, decoding, port
 
 CODEC_COUNT = 20_000
 HYPOTHESIS_COUNT = 50
@@ -26,7 +26,7 @@ def test_codecs_raise_only_documented_errors_on_generated_frames() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_false_messages_from_member_crash_no_engine(seed: int) -> None:
-    assert mad.run_byzantine_member(seed, ROUNDS) > ROUNDS
+    assert byzantine.run_byzantine_member(seed, ROUNDS) > ROUNDS
 
 
 @pytest.mark.parametrize("role", ["outsider", "insider", "byzantine"])

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from bench import jobs
-from bench.doors import ENQUEUE_METHODS
+from bench.dashboard import SCREENS
+from bench.enqueue_methods import ENQUEUE_METHODS
 from bench.jobs import Marks
 from bench.measure import BenchmarkError, Report
-from bench.pages import SCREENS
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100.0

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from zhero.cli.main import main
-from zhero.serving import SIGNAL_MERGE_S
+from zhero.hosting.serving import SIGNAL_MERGE_S
 
 PATIENCE_S = 20.0
 

@@ -21,8 +21,8 @@ import pytest
 import zhero
 from zhero.demo import __main__ as program
 from zhero.demo.analysis import analyse_all, list_sources, standard_library
-from zhero.demo.nodes import DemoNodes
-from zhero.demo.record import RunLogReader
+from zhero.demo.processes import DemoNodes
+from zhero.demo.run_log import RunLogReader
 
 pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only"),

@@ -22,7 +22,7 @@ import pytest
 import zhero
 from zhero.cluster.directory import Directory
 from zhero.runtime.journal.journal import Journal
-from zhero.runtime.network.heart import HeartbeatThread
+from zhero.runtime.network.heartbeat_thread import HeartbeatThread
 
 TIMEOUT_S = 20
 

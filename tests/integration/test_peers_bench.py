@@ -15,11 +15,12 @@ import pytest
 import zhero
 from bench.measure import BenchmarkError, Report
 from bench.peers import __main__ as peers
-from bench.peers import environments, stage
+from bench.peers import deployment as stage
+from bench.peers import environments
 from bench.peers.adapters.common import MARK
+from bench.peers.deployment import Mark, parse_marks, used_memory
 from bench.peers.kill import Outcome, analyze_kill
 from bench.peers.rows import FIRST, LATE_P50, MEMORY, START_P50, SUSTAINED, Amounts, RoundResult, measure_round
-from bench.peers.stage import Mark, parse_marks, used_memory
 from bench.peers.systems import SYSTEMS
 from bench.peers.tables import Results, as_json, format_results, measures
 

@@ -11,7 +11,7 @@ import pytest
 import zhero
 from zhero.cluster import seeds
 from zhero.cluster.directory import NodeEntry
-from zhero.cluster.meeting import LocalDiscovery
+from zhero.cluster.discovery import LocalDiscovery
 from zhero.core.schema.ids import NodeId
 
 PATIENCE_S = 30.0

@@ -43,7 +43,7 @@ LINES: dict[str, LineMutation] = {
     # --- P1: an accepted job is never lost ---
     "an ack counts for later entries too": LineMutation(
         "P1",
-        "replication.home",
+        "replication.primary",
         "backup.acked_index = message.last_index",
         "backup.acked_index = log.last_index",
         "far",
@@ -56,7 +56,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a dead backup still counts": LineMutation(
         "P1",
-        "replication.home",
+        "replication.primary",
         "gone = [incarnation for incarnation in backups if incarnation not in self._member_list]",
         "gone = []",
     ),
@@ -75,7 +75,7 @@ LINES: dict[str, LineMutation] = {
         "deaths",
     ),
     "a handoff chunk is dropped": LineMutation(
-        "P1", "failover.transfer", "            merge(target, chunk, shard_id, now_ms)", "            pass", "calm"
+        "P1", "failover.handoff", "            merge(target, chunk, shard_id, now_ms)", "            pass", "calm"
     ),
     "the jobs of a dead worker are not requeued": LineMutation(
         "P1", "failover.reconcile", "        log.append(Orphaned(requeued, killed))", "        pass", "deaths"
@@ -103,24 +103,28 @@ LINES: dict[str, LineMutation] = {
     ),
     "a promoted backup imports no jobs": LineMutation(
         "P1",
-        "failover.transfer",
+        "failover.handoff",
         "chain(export_all(self.replica), (export_schedules(self.replica),))",
         "(export_schedules(self.replica),)",
         "calm",
     ),
     # --- P2: without a fault, every job starts once ---
     "a recovery query gets an empty reply": LineMutation(
-        "P2", "dispatch.loans", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
+        "P2", "dispatch.assignments", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
     ),
     "a recovery query omits the local assignments": LineMutation(
         "P2",
-        "failover.census",
+        "failover.recovery_query",
         "query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)",
         "query.assignments[self._member_list.local.incarnation] = []",
         "deaths",
     ),
     "a report is forgotten before it is acknowledged": LineMutation(
-        "P2", "dispatch.loans", "                self._unacked[report.job] = assignment", "                pass", "far"
+        "P2",
+        "dispatch.assignments",
+        "                self._unacked[report.job] = assignment",
+        "                pass",
+        "far",
     ),
     "an at-most-once job is requeued": LineMutation(
         "P2",
@@ -152,7 +156,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "failover.takeover", "chunk.shifted(shard_import.clock_offset_ms)", "chunk.shifted(-20_000)"
     ),
     "a promoted backup uses the wrong clock offset": LineMutation(
-        "P3", "failover.transfer", "(chunk.shifted(self.clock_offset_ms) for", "(chunk.shifted(-20_000) for", "calm"
+        "P3", "failover.handoff", "(chunk.shifted(self.clock_offset_ms) for", "(chunk.shifted(-20_000) for", "calm"
     ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
@@ -169,20 +173,20 @@ LINES: dict[str, LineMutation] = {
     ),
     "a cron time is skipped after each occurrence": LineMutation(
         "P4",
-        "dispatch.timetable",
+        "dispatch.cron_scheduler",
         "self.schedule_after(spec, latest or done_until_ms, now_ms)",
         "self.schedule_after(spec, self._calendar.next_time(spec, latest or done_until_ms) or done_until_ms, now_ms)",
         "calendar",
     ),
     "a cron occurrence does not wait for the previous one": LineMutation(
         "P4",
-        "dispatch.timetable",
+        "dispatch.cron_scheduler",
         'next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None',
         "next_time_ms = calendar.next_time(spec, latest)",
         "calendar",
     ),
     "cron uses the engine clock as the wall clock": LineMutation(
-        "P4", "dispatch.timetable", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
+        "P4", "dispatch.cron_scheduler", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
     ),
     # --- P5: a broadcast runs on each member ---
     "a broadcast omits a member": LineMutation(
@@ -213,7 +217,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a shard stays frozen after a failed handoff": LineMutation(
         "P6",
-        "failover.transfer",
+        "failover.handoff",
         "handoff = self._outgoing.pop(shard_id)\n        handoff.log.is_frozen = False\n",
         "handoff = self._outgoing.pop(shard_id)\n",
     ),
@@ -225,7 +229,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a window update is not sent": LineMutation(
         "P6",
-        "dispatch.loans",
+        "dispatch.assignments",
         "                self._outbox.send_reliable(primary, WindowUpdate(None))",
         "                pass",
         "calm",
@@ -241,14 +245,14 @@ LINES: dict[str, LineMutation] = {
     ),
     "a successor does not announce that a shard moved": LineMutation(
         "P6",
-        "failover.transfer",
+        "failover.handoff",
         "            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))",
         "            pass",
         "calm",
     ),
     "a successor does not confirm a handoff": LineMutation(
         "P6",
-        "failover.transfer",
+        "failover.handoff",
         "            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
         "            pass",
         "calm",
@@ -275,19 +279,19 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- limits ---
     "an assignment needs no free permit": LineMutation(
-        "P3", "jobs.limited", "if full_pool is None and not pool.has_permit(job, self._now_ms):", "if False:", "limited"
+        "P3", "jobs.limiter", "if full_pool is None and not pool.has_permit(job, self._now_ms):", "if False:", "limited"
     ),
     "a job that waits for a retry is overtaken": LineMutation(
-        "P3", "jobs.limited", "if will_retry and pool.limit.in_order:", "if False:", "limited"
+        "P3", "jobs.limiter", "if will_retry and pool.limit.in_order:", "if False:", "limited"
     ),
     "a released permit is not reused": LineMutation(
-        "P1", "jobs.limited", "            self._admit_waiting(pool)", "            pass", "limited"
+        "P1", "jobs.limiter", "            self._admit_waiting(pool)", "            pass", "limited"
     ),
     "rate limits are not enforced": LineMutation(
-        "P3", "jobs.places", "self.next_start_us = self._base_us(now_ms) + self.interval_us", "pass", "limited"
+        "P3", "jobs.permits", "self.next_start_us = self._base_us(now_ms) + self.interval_us", "pass", "limited"
     ),
     "a new owner loses the rate limiter state": LineMutation(
-        "P3", "jobs.limited", "pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)", "pass", "limited"
+        "P3", "jobs.limiter", "pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)", "pass", "limited"
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": LineMutation(

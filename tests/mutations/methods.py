@@ -14,22 +14,22 @@ import pytest
 
 from zhero.core.api.admission import Admission
 from zhero.core.api.job_calls import JobCalls
+from zhero.core.dispatch.assignments import Assignments
 from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
-from zhero.core.dispatch.loans import Assignments
 from zhero.core.dispatch.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
-from zhero.core.jobs.history import ResultStore
 from zhero.core.jobs.ready import ReadyQueue
+from zhero.core.jobs.result_store import ResultStore
 from zhero.core.jobs.schedules import ScheduleTable
 from zhero.core.jobs.shard import Shard
 from zhero.core.membership.detector import FailureDetector
 from zhero.core.membership.joining import Joining
 from zhero.core.membership.link import Link
 from zhero.core.membership.swim import Swim
-from zhero.core.replication.home import ShardLog
+from zhero.core.replication.primary import ShardLog
 from zhero.core.schema.entries import Assigned, DeadLetterRemoved, ScheduleSet
-from zhero.core.schema.facts import DeathCause
+from zhero.core.schema.events import DeathCause
 from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import Accepted, ActionResult

@@ -37,10 +37,10 @@ def main(name: str, scenario: str, first: int, last: int) -> None:
         METHODS[name](pytest.MonkeyPatch())
     # Import zhero only now, because a line mutation cannot change a module that is already imported.
     from zhero.errors import Bug
-    from zhero.sim.story import InvariantViolation
-    from zhero.sim.world import Simulation
+    from zhero.sim.simulation import Simulation
+    from zhero.sim.trace import InvariantViolation
 
-    from .scenes import FEATURES, SCENARIOS
+    from .scenarios import FEATURES, SCENARIOS
 
     found: dict[str, object] = {"seed": None, "violation": ""}
     for seed in range(first, last):

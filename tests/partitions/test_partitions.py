@@ -20,7 +20,7 @@ import pytest
 
 from zhero.core.limits import PROFILES
 
-from ..chaos.herd import trial_directory
+from ..chaos.supervisor import trial_directory
 from .cluster import Cluster
 from .lab import Lab, why_unavailable
 from .oracle import check, check_majority, summary, unfinished

@@ -18,14 +18,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zhero.core.dispatch.rounds import drop_superseded
-from zhero.core.dispatch.verdicts import Dispositions
+from zhero.core.dispatch.dispositions import Dispositions
+from zhero.core.dispatch.occurrences import drop_superseded
 from zhero.core.failover.reconcile import merge, requeue_jobs_of
-from zhero.core.jobs.history import TOMBSTONE_MIN_MS
+from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.entries import (

@@ -25,10 +25,10 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.sim.scene import Scenario
-from zhero.sim.story import InvariantViolation
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 from zhero.sim.workload import ENQUEUED_TASKS, PERIODIC_TASKS
-from zhero.sim.world import Simulation
 
 TASK_NAMES = [kind.spec.name for kind in ENQUEUED_TASKS]
 PERIODIC_NAMES = [kind.spec.name for kind in PERIODIC_TASKS]

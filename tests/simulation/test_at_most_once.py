@@ -6,13 +6,13 @@ from collections import Counter
 
 import pytest
 
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.schema.entries import DoubtCleared
 from zhero.core.schema.values import TaskSpec
-from zhero.sim.scene import Scenario
-from zhero.sim.story import InvariantViolation
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 from zhero.sim.workload import PERIODIC_TASKS, SimTask
-from zhero.sim.world import Simulation
 
 TASKS = (
     SimTask(TaskSpec("once", once=True), run_ms=(0, 500)),

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.mutations.scenes import BLOCKED_LOOPS
-from zhero.sim.world import Simulation
+from tests.mutations.scenarios import BLOCKED_LOOPS
+from zhero.sim.simulation import Simulation
 
 KNOWN_FAILURE = pytest.mark.xfail(
     reason="two owners for a moment: see docs/internals/faults.md, what does not hold yet", strict=False

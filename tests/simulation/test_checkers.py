@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from zhero.core.jobs.shard import Shard
-from zhero.sim.story import InvariantViolation
-from zhero.sim.world import Simulation
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 
 from ..mutations.lines import OutdatedMutation
 from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, scenario_of, wrap
-from ..mutations.scenes import ROUGH, SCENARIOS
+from ..mutations.scenarios import ROUGH, SCENARIOS
 from ..mutations.trial import reject_outdated_mutation
 
 SEEDS_MAX = 12

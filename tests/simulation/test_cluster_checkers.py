@@ -28,13 +28,13 @@ from zhero.core.schema.requests import (
     Refused,
 )
 from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
+from zhero.sim.environment.routes import NetworkQuality
 from zhero.sim.processes.executor import SimExecutor
 from zhero.sim.processes.node import SimNode
-from zhero.sim.scene import Scenario
-from zhero.sim.story import InvariantViolation
-from zhero.sim.surroundings.wires import NetworkQuality
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 from zhero.sim.workload import SimTask
-from zhero.sim.world import Simulation
 
 SEEDS_MAX = 20
 """The number of seeds within which each bug must be detected."""

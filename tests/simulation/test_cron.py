@@ -8,7 +8,7 @@ from functools import cache
 import pytest
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import SeedResult, run_seed
+from zhero.sim.runner import SeedResult, run_seed
 
 SEEDS = range(40)
 

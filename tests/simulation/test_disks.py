@@ -7,13 +7,13 @@ from functools import cache
 import pytest
 
 from zhero.core.journal.writer import JournalWriter
+from zhero.sim.coverage import DISK_SITUATIONS
+from zhero.sim.environment.disk import SimDisk
 from zhero.sim.failed import FAILED_SEEDS
-from zhero.sim.scene import DiskScenario, Scenario
-from zhero.sim.seeds import SeedResult, SeedSummary, run_seed
-from zhero.sim.sometimes import DISK_SITUATIONS
-from zhero.sim.story import InvariantViolation
-from zhero.sim.surroundings.disk import SimDisk
-from zhero.sim.world import Simulation
+from zhero.sim.runner import SeedResult, SeedSummary, run_seed
+from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 
 SEEDS = range(12)
 REGRESSION_SEEDS = FAILED_SEEDS["all"][:9]

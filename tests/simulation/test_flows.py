@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import run_seed
-from zhero.sim.world import DiskMode
+from zhero.sim.runner import run_seed
+from zhero.sim.simulation import DiskMode
 
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])

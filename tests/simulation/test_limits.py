@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from zhero.sim.__main__ import main
-from zhero.sim.seeds import run_seed
+from zhero.sim.runner import run_seed
 
 SEEDS = (2, 18, 29, 510, 92530013)
 """All of these seeds except the first failed in the past."""

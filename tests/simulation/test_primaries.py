@@ -6,10 +6,10 @@ import pytest
 
 from tests.unit.journals import A, B, journal_of, shard_with_jobs
 from zhero.core.failover.takeover import Takeover
-from zhero.sim.scene import DiskScenario, Scenario
-from zhero.sim.story import InvariantViolation
-from zhero.sim.surroundings.disk import SimDisk
-from zhero.sim.world import Simulation
+from zhero.sim.environment.disk import SimDisk
+from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.trace import InvariantViolation
 
 
 def start_from_journals(*disks: SimDisk) -> Simulation:

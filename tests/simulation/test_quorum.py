@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from zhero.core.membership.majority import Majority
-from zhero.sim.judges.sides import MAJORITY_FIRST_SEED, draw_majority_mode
-from zhero.sim.scene import Scenario
-from zhero.sim.seeds import run_seed
+from zhero.sim.checkers.quorum import MAJORITY_FIRST_SEED, draw_majority_mode
+from zhero.sim.runner import run_seed
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
 from zhero.sim.workload import SimOptions
-from zhero.sim.world import Simulation
 
 PARTITION_SEEDS = (100004, 100498, 100593)
 """Seeds with a fixed quorum and network partitions."""

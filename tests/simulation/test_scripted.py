@@ -22,8 +22,8 @@ from zhero.core.schema.requests import (
     StopTask,
 )
 from zhero.core.schema.values import Disposition, Run, TaskSpec
+from zhero.sim.simulation import Simulation
 from zhero.sim.workload import SimOptions, SimTask
-from zhero.sim.world import Simulation
 
 PARAMS = b"\x80"
 

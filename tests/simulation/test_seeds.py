@@ -12,11 +12,11 @@ import pytest
 from zhero.core.dispatch.waiters import Waiters
 from zhero.sim import __main__ as command
 from zhero.sim.__main__ import main
+from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.failed import FAILED_SEEDS
-from zhero.sim.judges.members import find_disagreement
-from zhero.sim.scene import Scenario
-from zhero.sim.seeds import SeedResult, SeedSummary, run_seed, run_seeds
-from zhero.sim.world import CLUSTER_LOAD_US, Simulation
+from zhero.sim.runner import SeedResult, SeedSummary, run_seed, run_seeds
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import CLUSTER_LOAD_US, Simulation
 
 SEEDS = range(60)
 REGRESSION_SEEDS = FAILED_SEEDS["none"][:41]
@@ -117,7 +117,7 @@ def test_soak_flag_runs_seeds_until_time_is_up(
 
 
 def test_coverage_gap_fails_a_large_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.sim.seeds.COVERAGE_MIN_SEEDS", 1)
+    monkeypatch.setattr("zhero.sim.runner.COVERAGE_MIN_SEEDS", 1)
     summary = SeedSummary()
     summary.add(SeedResult(seed=1))
     assert not summary.passed

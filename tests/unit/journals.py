@@ -6,7 +6,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
@@ -16,7 +16,7 @@ from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.messages import SnapshotChunk, StartReplica
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.values import Header
-from zhero.sim.surroundings.disk import SimDisk
+from zhero.sim.environment.disk import SimDisk
 
 HEADER = Header("t", result_ttl_ms=3_600_000)
 A, B = Incarnation(NodeId(b"a" * 16), 5, 0), Incarnation(NodeId(b"b" * 16), 5, 0)

@@ -15,10 +15,10 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 import zhero
-from zhero.core.schema.facts import DiskFailed, JobFinished
+from zhero.core.schema.events import DiskFailed, JobFinished
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.values import Failure, Status
-from zhero.logger import LOG
+from zhero.diagnostics.logger import LOG
 from zhero.runtime.log_limit import EventLogger
 from zhero.sentry import Sentry
 from zhero.testing import TestNode

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
+from ..admin.dead_letters import for_each_dead_letter
 from ..client import Client
 from ..core.schema.ids import NodeId
-from ..dead_letters import for_each_dead_letter
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
@@ -115,7 +115,7 @@ def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[
     alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
         for folder in unlocked_slots(slots):
-            from ..runtime.journal.leftovers import inspect_journal  # Imported late: most commands need no database.
+            from ..runtime.journal.orphans import inspect_journal  # Imported late: most commands need no database.
 
             journal = inspect_journal(folder)
             if journal.is_needed(alive):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from ..client import Client
-from ..tasks.typed import guess_value
+from ..tasks.shell_values import guess_value
 from ..views.pauses import PauseView
 from .output import format_time, print_notice
 

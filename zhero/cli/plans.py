@@ -6,9 +6,9 @@ import argparse
 from collections.abc import Sequence
 
 from ..client import Client
-from ..planning import Plan
 from ..runtime.cron import describe
-from ..tasks.typed import guess_value
+from ..tasks.schedule_api import Plan
+from ..tasks.shell_values import guess_value
 from .output import format_duration, format_time, print_notice, show_table
 
 

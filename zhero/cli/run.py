@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import ConfigError, TaskError, ZheroError
+from ..hosting.serving import loop_factory, serve
 from ..node import COLOURS, Node
-from ..serving import loop_factory, serve
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test

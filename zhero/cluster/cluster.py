@@ -19,8 +19,8 @@ from pathlib import Path
 from ..core.lazy_dataclass import dataclass
 from .addresses import LOCAL_PROBE_TIMEOUT_S, is_vacant
 from .directory import NodeEntry
+from .discovery import LocalDiscovery
 from .identity import Identity
-from .meeting import LocalDiscovery
 from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 

@@ -18,7 +18,7 @@ from random import Random
 from ..core.schema.ids import NodeId
 from .addresses import LOCAL_PROBE_TIMEOUT_S, check_vacant, resolve
 from .directory import NodeEntry, connectable_endpoint
-from .meeting import LocalDiscovery
+from .discovery import LocalDiscovery
 
 INITIAL_REFRESH_DELAYS_S = (0.5, 1.0, 2.0)
 REFRESH_INTERVAL_S = 5.0

@@ -17,7 +17,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, cast
 
-from ..spelling import closest_match
+from ..diagnostics.spelling import closest_match
 from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
 from .values import supported_type
 

@@ -13,31 +13,31 @@ from .api.calls import Calls
 from .api.inspection import Inspection
 from .api.tasks import TaskTables
 from .api.unique import KeyOf
+from .dispatch.assignments import Assignments
 from .dispatch.calendar import NextCronTime
 from .dispatch.dispatcher import Dispatcher
+from .dispatch.dispositions import Dispositions
 from .dispatch.fanout import FanOut
 from .dispatch.flows import ValueCodec, WorkflowRunner
-from .dispatch.loans import Assignments
 from .dispatch.results import ReportRouter
 from .dispatch.scheduler import Scheduler
-from .dispatch.starts import StartGate
-from .dispatch.verdicts import Dispositions
+from .dispatch.start_gate import StartGate
 from .dispatch.waiters import Waiters
 from .draining import Draining
 from .failover.placement import Placement
-from .jobs.limited import ReadParam
+from .jobs.limiter import ReadParam
 from .jobs.shard import Shard
 from .journal.writer import JournalWriter
 from .limits import Limits, Profile
+from .membership.member_list import DepartedMember, Member, MemberList
 from .membership.membership import Membership
 from .membership.pauses import ParamsMatcher
-from .membership.roster import DepartedMember, Member, MemberList
 from .recovery import Recovery
 from .replication.backup import Replicas
-from .replication.home import Replicator
 from .replication.log import LocalShards, ShardLog
+from .replication.primary import Replicator
 from .schema.effects import Outbox
-from .schema.facts import Rejoined
+from .schema.events import Rejoined
 from .schema.members import Incarnation, MemberInfo
 
 

@@ -21,19 +21,19 @@ from functools import partial
 from .api.admission import Admission
 from .api.calls import Calls
 from .api.inspection import Inspection
+from .dispatch.assignments import Assignments
 from .dispatch.dispatcher import Dispatcher
-from .dispatch.loans import Assignments
-from .failover.census import SLOW_MEMBER_TIMEOUT_MS
+from .failover.handoff import Handoffs
 from .failover.owner import Ownership
+from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
 from .failover.rejoin import Rejoin
 from .failover.takeover import Takeover
-from .failover.transfer import Handoffs
 from .journal.writer import JournalWriter
+from .membership.member_list import Member, MemberList
 from .membership.membership import Membership
-from .membership.roster import Member, MemberList
 from .replication.backup import Replicas
-from .replication.home import Replicator
 from .replication.log import LocalShards, ShardLog
+from .replication.primary import Replicator
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
 from .schema.members import Incarnation, ShardId

@@ -40,17 +40,17 @@ from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
 from .failover.phases import Phase
-from .jobs.limited import ReadParam, read_no_param
+from .jobs.limiter import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
+from .membership.member_list import definition_of
 from .membership.pauses import ParamsMatcher
 from .membership.pauses import never_matches as matches_never
-from .membership.roster import definition_of
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
-from .schema.facts import ReportIgnored
+from .schema.events import ReportIgnored
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId

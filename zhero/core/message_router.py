@@ -9,7 +9,7 @@ from typing import Any
 from .components import Components
 from .limits import Limits
 from .schema.effects import PeerCaller
-from .schema.facts import PeerMisbehaved
+from .schema.events import PeerMisbehaved
 from .schema.members import Incarnation
 from .schema.messages import (
     AppendEntries,

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 from ..errors import Bug
 from .api.routing import Routing
-from .dispatch.loans import Assignments
+from .dispatch.assignments import Assignments
 from .failover.owner import Ownership
 from .failover.rejoin import Rejoin
 from .failover.takeover import Takeover
@@ -29,12 +29,12 @@ from .jobs.snapshot import export_all
 from .journal.writer import JournalWriter
 from .limits import Limits
 from .membership.majority import Majority
-from .membership.roster import MemberList
+from .membership.member_list import MemberList
 from .replication.backup import Replica, Replicas
 from .replication.log import LocalShards, ShardLog
 from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined
-from .schema.facts import Recovered
+from .schema.events import Recovered
 from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
 from .schema.members import ShardId

@@ -30,9 +30,9 @@ import zhero
 
 from . import report
 from .analysis import SOURCES_MAX_COUNT, TotalCounts, analyse_all, list_sources, merge, standard_library
+from .evaluation import DemoEvaluation, count_runs_by_node, describe_periodic_runs, evaluate, find_delayed_run
 from .run import WORKERS, DemoInput, DemoOutcome, run_on_three_nodes
 from .screen import DemoScreen, choose_screen
-from .verdict import DemoEvaluation, count_runs_by_node, describe_periodic_runs, evaluate, find_delayed_run
 
 SUCCEEDED, FAILED, INTERRUPTED, TERMINATED = 0, 1, 130, 143
 FILES_COUNT, FILES_MIN_COUNT = 1_200, 12

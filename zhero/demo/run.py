@@ -28,12 +28,12 @@ import zhero
 
 from ..views.models import QueueName
 from .analysis import FileCounts
-from .nodes import DemoNodeProcess, DemoNodes
-from .picture import DemoSnapshot
-from .record import FINISHED, STARTED, RunLogEntry, RunLogReader
+from .evaluation import NodeKill, count_runs_by_node
+from .processes import DemoNodeProcess, DemoNodes
+from .run_log import FINISHED, STARTED, RunLogEntry, RunLogReader
 from .screen import DemoScreen
+from .snapshot import DemoSnapshot
 from .tasks import DemoMemberInfo, analyse, ring, where_am_i
-from .verdict import NodeKill, count_runs_by_node
 
 FIRST_NAMES = ("web-1", "web-2", "web-3")
 WORKERS = 2

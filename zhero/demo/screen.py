@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from ..views.log import printable
-from .picture import MEMBER_COLUMNS, DemoSnapshot
+from .snapshot import MEMBER_COLUMNS, DemoSnapshot
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -15,7 +15,7 @@ from typing import TypedDict
 import zhero
 
 from .analysis import FileCounts, analyse_file
-from .record import DELAYED, FINISHED, PERIODIC, STARTED, append_entry
+from .run_log import DELAYED, FINISHED, PERIODIC, STARTED, append_entry
 
 RESULT_TTL_S = 900.0
 """How long results are kept, which is longer than the demo can take."""

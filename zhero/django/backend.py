@@ -11,9 +11,9 @@ from typing import Any, TypeVar, cast
 
 from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
 from ..core.schema.requests import FindJob, JobList
+from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
-from ..logger import LOG
 from ..settings.process_kind import is_test
 from ..tasks.job import JobOptions, encode_params, enqueue_all, require_no_event_loop
 from ..views.models import JobView

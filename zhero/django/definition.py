@@ -13,8 +13,8 @@ from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.definitions import parse_definition
+from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from ..logger import LOG
 from ..runtime.execution.handlers import Handler
 from ..tasks import options as task_options
 from ..tasks.function_task import FunctionTask

@@ -16,9 +16,9 @@ from typing import Any
 
 from .._version import __version__
 from ..client import Client
+from ..diagnostics.logger import LOG
 from ..errors import NotReached
 from ..hub import Hub
-from ..logger import LOG
 from ..node import Node
 from ..runtime.execution.forks import is_child_of_job
 from ..settings.process_kind import django_command, is_reloader, is_test

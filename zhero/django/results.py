@@ -16,8 +16,8 @@ from typing import Any
 
 from .. import errors as zhero_errors
 from ..codec.values import encode
+from ..diagnostics.logger import LOG
 from ..errors import JobFailed, JobLost, ParamsInvalid
-from ..logger import LOG
 from ..runtime.execution.failures import failure_from_exception
 from ..views.models import JobView
 from .calls import Call

@@ -7,8 +7,8 @@ import traceback
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from ..hosting.worker_boot import defer_to_workers
 from ..settings.process_kind import is_test
-from ..worker_boot import defer_to_workers
 from .backend import configured_processes
 from .process import import_urlconf, is_client
 

@@ -28,12 +28,12 @@ from pathlib import Path
 from ..cluster.addresses import is_loopback
 from ..cluster.directory import format_endpoint, parse_endpoint
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.facts import DiskFailed, EngineEvent, IdentityTaken
+from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.ids import NodeId
 from ..core.schema.members import MemberState
 from ..core.schema.requests import MemberStatus
+from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
-from ..logger import LOG
 from .blocking import in_thread
 from .driver import Driver, DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, last_holders, unlocked_slots
@@ -320,10 +320,7 @@ class _RecoveryNode:
 
 def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
     """Return whether the journal still has something to recover. If it does not, remove it."""
-    from .journal.leftovers import (  # imported late: a node without a journal needs no SQLite
-        inspect_journal,
-        remove_journal,
-    )
+    from .journal.orphans import inspect_journal, remove_journal
 
     summary = inspect_journal(data_dir.folder)
     if summary.is_needed(alive) or summary.has_retained_state:

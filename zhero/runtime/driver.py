@@ -35,7 +35,7 @@ from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
 from ..core.schema.effects import Effect, Emit, Persist, Reply, Send, Start, Stop
-from ..core.schema.facts import EngineEvent
+from ..core.schema.events import EngineEvent
 from ..core.schema.gossip import Heartbeat
 from ..core.schema.ids import NodeId
 from ..core.schema.journal import DiskFault, JournalContents
@@ -67,7 +67,7 @@ from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
-from .network.heart import HeartbeatConfig, HeartbeatThread
+from .network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
 from .network.network import Network, NetworkConfig
 
 if TYPE_CHECKING:

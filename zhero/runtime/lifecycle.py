@@ -38,8 +38,8 @@ from functools import partial
 from typing import TypeVar
 
 from ..core.schema.requests import LeaveResult
+from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
-from ..logger import LOG
 from . import program_exit
 from .blocking import in_thread
 from .driver import Driver

@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from ..core.schema.facts import (
+from ..core.schema.events import (
     EngineEvent,
     FunctionMissing,
     JobFinished,

@@ -30,8 +30,8 @@ from ..cluster.secrets import Secret, read_secret_file
 from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import NAME_MAX_LENGTH, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
+from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
-from ..spelling import closest_match
 from ..views.redaction import redact_keys
 from .fields import ENV_PARSERS, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
 from .process_kind import id_of_test_run, is_reloader, is_test

@@ -12,10 +12,10 @@ from dataclasses import fields
 from itertools import chain
 
 from .failed import FAILED_SEEDS
-from .seeds import SeedResult, SeedSummary, run_seeds
-from .story import InvariantViolation
+from .runner import SeedResult, SeedSummary, run_seeds
+from .simulation import DiskMode, Simulation
+from .trace import InvariantViolation
 from .workload import Feature
-from .world import DiskMode, Simulation
 
 BATCH_SEEDS = 60
 PROGRESS_INTERVAL_S = 60.0

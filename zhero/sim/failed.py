@@ -6,7 +6,7 @@ slower with every new entry.
 
 from __future__ import annotations
 
-from .world import DiskMode
+from .simulation import DiskMode
 
 FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
     "none": (

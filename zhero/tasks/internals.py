@@ -17,8 +17,8 @@ from ..codec.values import decode, encode
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.definitions import Definition as Code
 from ..core.schema.values import TaskSpec
+from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from ..logger import LOG
 from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN, Redactor

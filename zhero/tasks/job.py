@@ -38,15 +38,15 @@ from ..core.schema.requests import (
     Refused,
 )
 from ..core.schema.values import Status
+from ..diagnostics.logger import LOG
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
-from ..logger import LOG
 from ..runtime.execution.context import RUNNING
 from ..views.models import JobView
 from ..views.outcomes import Outcomes, error_from_outcome
 from ..views.refusals import error_from_refusal
 from . import options
 from .middleware import Middleware, run_enqueue_hooks
-from .typed import guess_value
+from .shell_values import guess_value
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)

@@ -25,8 +25,8 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, TypeGuard, cast
 
 from ..core.lazy_dataclass import dataclass
+from ..diagnostics.logger import LOG
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
-from ..logger import LOG
 from .decorator import DICT_FORM_FIELDS, task_from
 from .internals import internals
 from .task import Task

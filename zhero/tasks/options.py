@@ -30,11 +30,11 @@ from ..core.limits import (
     VERSION_MAX,
 )
 from ..core.schema.values import TaskSpec
+from ..diagnostics.logger import LOG
+from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
-from ..logger import LOG
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
-from ..spelling import closest_match
 from . import limits, middleware, unique
 from .middleware import MiddlewareLike
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import Any, Protocol, runtime_checkable
 
-from ..logger import LOG
+from ..diagnostics.logger import LOG
 from .running_nodes import running_nodes
 from .task import Task
 

@@ -25,10 +25,10 @@ from typing import Any, cast
 from ..codec.annotations import accepts_dict, is_serializable
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
+from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
-from ..spelling import closest_match
 from .functions import parameters_of
-from .typed import guess_value, parse_as, refuses_strings
+from .shell_values import guess_value, parse_as, refuses_strings
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

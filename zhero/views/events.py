@@ -13,7 +13,7 @@ from collections import deque
 from typing import Literal, Self
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema import facts
+from ..core.schema import events as facts
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.values import Failure

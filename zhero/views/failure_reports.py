@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from ..core.dispatch.graph import could_not_start
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.facts import JobFinished
+from ..core.schema.events import JobFinished
 from ..core.schema.ids import display_id
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.values import Disposition, Failure, Run, RunReport, Status
-from ..logger import LOG
+from ..diagnostics.logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"
 """Attribute of log records about a finished job, so that a tracker can avoid reporting its failure twice."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from ..core.schema.facts import (
+from ..core.schema.events import (
     DeadLetterDropped,
     Degraded,
     DiskFailed,
@@ -53,7 +53,7 @@ from ..core.schema.facts import (
 from ..core.schema.ids import display_id, format_job_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.values import Failure, Status
-from ..logger import indented, printable
+from ..diagnostics.logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
 from .pauses import format_where
 

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from ..logger import LOG
+from ..diagnostics.logger import LOG
 from .gateways import ASGI, WSGI, asgi
 from .gateways import wsgi as _wsgi
 from .guard import HOW_TO_GET_TOKEN, Allow, ReadOnly, local

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, cast
 
-from ..dead_letters import for_each_dead_letter
+from ..admin.dead_letters import for_each_dead_letter
+from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
-from ..logger import LOG
 from ..tasks.internals import internals
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.log import sanitize_untrusted

@@ -18,7 +18,7 @@ from ..tasks.internals import internals
 from ..tasks.task import Task
 from ..views.models import ClusterView, JobView, JobViews, PlanView
 from ..views.refusals import error_from_refusal
-from .cutting import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
+from .truncation import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
 
 PAGE_MAX_COUNT = 50
 """The number of jobs on one page of a list."""

@@ -11,9 +11,9 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, NotRunning, TaskError, ZheroError
 from ..hub import Hub
-from ..logger import LOG
 from ..node import Node
 from ..runtime.blocking import in_thread
 from ..tasks.running_nodes import running_nodes

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zhero.cluster.directory import Directory, NodeEntry, runtime_dirs
-from zhero.cluster.meeting import LocalDiscovery
+from zhero.cluster.discovery import LocalDiscovery
 from zhero.cluster.secrets import KEY_FILE, keys_of, own_secret
 from zhero.core.schema.ids import NodeId
 from zhero.errors import RuntimeDirInvalid

@@ -14,7 +14,7 @@ import pytest
 from zhero.cluster import addresses
 from zhero.cluster import seeds as module
 from zhero.cluster.directory import NodeEntry
-from zhero.cluster.meeting import LocalDiscovery
+from zhero.cluster.discovery import LocalDiscovery
 from zhero.cluster.seeds import Seeds
 from zhero.core.schema.ids import NodeId
 

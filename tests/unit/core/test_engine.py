@@ -12,7 +12,7 @@ from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
-from zhero.core.schema.facts import (
+from zhero.core.schema.events import (
     DeadLetterDropped,
     JobFinished,
     JobQueued,

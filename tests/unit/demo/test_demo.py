@@ -10,10 +10,17 @@ from typing import Any
 
 import pytest
 
-from zhero.demo import analysis, record, report, screen
+from zhero.demo import analysis, report, run_log, screen
 from zhero.demo.analysis import FileCounts, analyse_all, analyse_file, analyse_source, list_sources, merge
-from zhero.demo.picture import DemoSnapshot
-from zhero.demo.record import (
+from zhero.demo.evaluation import (
+    DemoEvaluation,
+    NodeKill,
+    count_runs_by_node,
+    describe_periodic_runs,
+    evaluate,
+    find_delayed_run,
+)
+from zhero.demo.run_log import (
     DELAYED,
     FINISHED,
     PERIODIC,
@@ -24,15 +31,8 @@ from zhero.demo.record import (
     append_entry,
     collect_runs,
 )
+from zhero.demo.snapshot import DemoSnapshot
 from zhero.demo.tasks import analyse
-from zhero.demo.verdict import (
-    DemoEvaluation,
-    NodeKill,
-    count_runs_by_node,
-    describe_periodic_runs,
-    evaluate,
-    find_delayed_run,
-)
 from zhero.views.models import ClusterView, MemberView
 
 # --- one file -----------------------------------------------------------------------------------------------------
@@ -377,7 +377,7 @@ def test_processes_can_share_one_run_log(tmp_path: Path) -> None:
         subprocess.Popen(
             [sys.executable, "-c", WRITER_PROGRAM],
             cwd=Path(__file__).parents[3],
-            env={**os.environ, record.RUN_LOG_VARIABLE: str(shared), record.NODE_VARIABLE: name},
+            env={**os.environ, run_log.RUN_LOG_VARIABLE: str(shared), run_log.NODE_VARIABLE: name},
         )
         for name in "ab"
     ]
@@ -392,8 +392,8 @@ def test_processes_can_share_one_run_log(tmp_path: Path) -> None:
 
 
 def set_node_environment(monkeypatch: pytest.MonkeyPatch, node: str, path: Path) -> None:
-    monkeypatch.setenv(record.RUN_LOG_VARIABLE, str(path))
-    monkeypatch.setenv(record.NODE_VARIABLE, node)
+    monkeypatch.setenv(run_log.RUN_LOG_VARIABLE, str(path))
+    monkeypatch.setenv(run_log.NODE_VARIABLE, node)
 
 
 def test_reader_returns_new_entries_and_waits_for_partial_lines(

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 import zhero
-from zhero.logger import LOG
+from zhero.diagnostics.logger import LOG
 
 Logs = pytest.LogCaptureFixture
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from zhero.spelling import closest_match
+from zhero.diagnostics.spelling import closest_match
 
 
 def test_closest_match_requires_minimum_similarity() -> None:

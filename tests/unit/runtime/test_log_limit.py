@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from zhero.core.schema.facts import JobStarted, PeerJoined, PeerMisbehaved
+from zhero.core.schema.events import JobStarted, PeerJoined, PeerMisbehaved
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.runtime.log_limit import LINES_MAX_COUNT, WINDOW_S, EventLogger

@@ -14,7 +14,7 @@ from zhero.runtime.execution.results import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
 
-from ..test_executor import Harness
+from ..runtime.execution.test_executor import Harness
 
 Where = Literal["async", "thread", "process"]
 

@@ -52,8 +52,8 @@ from zhero.errors import (
 )
 from zhero.runtime.execution.context import RUNNING
 from zhero.tasks.decorator import task
+from zhero.tasks.draft import Draft
 from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue_soon
-from zhero.tasks.origin import Draft
 from zhero.views.outcomes import Outcomes
 
 from ..hub import FakeHub

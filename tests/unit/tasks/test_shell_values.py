@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 
 from zhero.codec.annotations import AnnotationScope
-from zhero.tasks.typed import guess_value, parse_as
+from zhero.tasks.shell_values import guess_value, parse_as
 
 
 class Colour(Enum):

@@ -18,7 +18,7 @@ from zhero.errors import TaskInvalid
 from zhero.runtime.execution.child import find_function
 from zhero.tasks.decorator import task
 
-from ..test_executor import Harness
+from ..runtime.execution.test_executor import Harness
 
 Function = Callable[..., Any]
 

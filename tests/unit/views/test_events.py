@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import pytest
 
-from zhero.core.schema import facts
+from zhero.core.schema import events as facts
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.values import Failure, Status

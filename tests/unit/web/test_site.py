@@ -21,10 +21,10 @@ from zhero.core.schema.values import Disposition, Failure, Outcome, Status, Task
 from zhero.errors import BindFailed, ConfigError, JobNotFound
 from zhero.hub import Hub
 from zhero.web import app, guard, local, wsgi
-from zhero.web.cutting import ITEMS_MAX_COUNT, truncate
 from zhero.web.gateways import asgi
 from zhero.web.server import CONNECTIONS_MAX_COUNT, HEAD_MAX_BYTES, DashboardServer
 from zhero.web.site import Dashboard
+from zhero.web.truncation import ITEMS_MAX_COUNT, truncate
 
 from ...conversations.harness import Node
 

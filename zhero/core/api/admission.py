@@ -17,7 +17,7 @@ from dataclasses import replace
 from operator import itemgetter
 
 from ..jobs.batches import split_batch
-from ..jobs.history import TOMBSTONE_MIN_MS
+from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.majority import Majority
@@ -26,7 +26,7 @@ from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import Put
-from ..schema.facts import JobMerged, JobQueued
+from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused

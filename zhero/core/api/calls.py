@@ -14,10 +14,10 @@ from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import NAME_MAX_LENGTH, Limits, Profile
+from ..membership.member_list import MemberList
 from ..membership.membership import Membership
-from ..membership.roster import MemberList
-from ..replication.home import Replicator
 from ..replication.log import LocalShards
+from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.ids import JobId
 from ..schema.members import Incarnation

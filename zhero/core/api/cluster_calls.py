@@ -9,9 +9,9 @@ from typing import Any
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
+from ..membership.member_list import MemberList
 from ..membership.membership import Membership
-from ..membership.roster import MemberList
-from ..replication.home import Replicator
+from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.members import Incarnation
 from ..schema.requests import (

@@ -11,7 +11,7 @@ from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested

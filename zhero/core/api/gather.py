@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox
 from ..schema.ids import JobId
 from ..schema.members import Incarnation

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import BackupState, LocalShards
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation

@@ -9,9 +9,9 @@ from ..dispatch.flows import revive_flow
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
-from ..membership.roster import MemberList
-from ..replication.home import Replicator
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.ids import JobId

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.members import Incarnation

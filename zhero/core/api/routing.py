@@ -17,7 +17,7 @@ from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..dispatch.scheduler import Scheduler
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..schema.effects import Caller
 from ..schema.requests import ActionResult, Call, Refusal, Refused, StartTask, StopTask

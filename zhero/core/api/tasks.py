@@ -16,10 +16,10 @@ from collections.abc import Iterable
 
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..schema.effects import Outbox
-from ..schema.facts import TaskMissing, TaskMixed, TaskPaused
+from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission

@@ -19,13 +19,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
-from ..jobs.limited import ReadParam
+from ..jobs.limiter import ReadParam
 from ..membership.majority import Majority
-from ..membership.roster import Member, MemberList
+from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
-from ..schema.facts import FunctionMissing
+from ..schema.events import FunctionMissing
 from ..schema.gossip import WAITS_FOR_JOURNAL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
@@ -33,9 +33,9 @@ from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoW
 from ..schema.records import PREFIX_BYTES, InFlightBatch
 from ..schema.timestamps import earliest
 from ..schema.values import Outcome, Run, Status, WorkKey
-from .loans import Assignments
-from .lots import batch_runs, split_into_messages
-from .turns import RESPONSIVE_MS, STRIDE, WorkerStates
+from .assignments import Assignments
+from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
+from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32

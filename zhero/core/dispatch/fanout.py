@@ -11,7 +11,7 @@ This module has no state. The shard records which child jobs are pending.
 from __future__ import annotations
 
 from ..jobs.shard import Shard
-from ..membership.roster import Member, MemberList
+from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import BroadcastStarted, Done
 from ..schema.ids import JobId, child_job_id

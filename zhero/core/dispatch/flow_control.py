@@ -11,7 +11,7 @@ is empty.
 
 from __future__ import annotations
 
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Outbox
 from ..schema.members import Incarnation
 from ..schema.messages import NoWork, WindowUpdate, WorkAvailable

@@ -23,7 +23,7 @@ from ..jobs.batches import split_batch
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
 from ..schema.ids import JobId, step_id

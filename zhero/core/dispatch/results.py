@@ -12,10 +12,10 @@ from dataclasses import replace
 from functools import partial
 
 from ..jobs.shard import Shard
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
-from ..schema.facts import DeadLetterDropped, JobFinished
+from ..schema.events import DeadLetterDropped, JobFinished
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
@@ -23,10 +23,10 @@ from ..schema.records import FinishedBatch
 from ..schema.validation import is_valid_progress
 from ..schema.values import Header, Outcome, Progress, RunReport, Status
 from .dispatcher import Dispatcher
+from .dispositions import Dispositions
 from .fanout import FanOut
 from .graph import could_not_start
 from .scheduler import Scheduler
-from .verdicts import Dispositions
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000

@@ -22,7 +22,7 @@ from ...errors import Bug
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
-from ..schema.facts import TaskScheduled, TaskUnscheduled
+from ..schema.events import TaskScheduled, TaskUnscheduled
 from ..schema.ids import NO_JOB, JobId, occurrence_id
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import FinishedJob, ScheduleState
@@ -31,7 +31,7 @@ from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .calendar import NextCronTime, no_cron_times
-from .timetable import CronScheduler
+from .cron_scheduler import CronScheduler
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""

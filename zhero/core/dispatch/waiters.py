@@ -13,7 +13,7 @@ from itertools import compress
 
 from ...errors import Bug
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.ids import JobId

@@ -19,15 +19,15 @@ from collections.abc import Callable, Mapping
 from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import Member, MemberList
+from ..membership.member_list import Member, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
-from ..schema.facts import OwnerChanged
+from ..schema.events import OwnerChanged
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
+from .handoff import Handoffs
 from .takeover import Takeover
-from .transfer import Handoffs
 
 CLAIM_DELAY_MS = 3_000
 """Time without an owner after which the oldest member creates a delayed shard. A backup would take over sooner."""

@@ -15,15 +15,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ..dispatch.assignments import Assignments
 from ..dispatch.dispatcher import Dispatcher
-from ..dispatch.loans import Assignments
-from ..dispatch.verdicts import Dispositions
+from ..dispatch.dispositions import Dispositions
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import DepartedMember, Member, MemberList
+from ..membership.member_list import DepartedMember, Member, MemberList
 from ..replication.backup import Replicas
-from ..replication.home import Replicator
 from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
 from ..schema.effects import Outbox
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, ShardId
@@ -38,14 +38,14 @@ from ..schema.messages import (
     ShardMoved,
 )
 from ..schema.timestamps import earliest
-from .census import RecoveryQueries
-from .doubts import InDoubtJobs
+from .handoff import Handoffs
+from .in_doubt import InDoubtJobs
 from .owner import VERIFY_AFTER_PAUSE_MS, Ownership
 from .phases import Phase
 from .reconcile import reassign_after_rejoin, requeue_jobs_of
+from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
 from .takeover import Takeover
-from .transfer import Handoffs
 
 
 class Placement:

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ..dispatch.rounds import drop_silently, is_superseded, is_unstarted
+from ..dispatch.occurrences import drop_silently, is_superseded, is_unstarted
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (

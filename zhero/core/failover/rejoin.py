@@ -19,23 +19,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ..dispatch.loans import Assignments
+from ..dispatch.assignments import Assignments
 from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import MemberList
-from ..replication.home import Replicator
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
 from ..schema.effects import Outbox
 from ..schema.entries import Imported, PrimaryRejoined
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
-from .census import RecoveryQueries, RecoveryQuery
+from .handoff import Handoffs
+from .recovery_query import RecoveryQueries, RecoveryQuery
 from .returns import ReturnedShard, ReturnedShards
 from .takeover import Takeover
-from .transfer import Handoffs
 
 QUERY_RETRY_MS = 250
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000

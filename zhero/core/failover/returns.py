@@ -14,7 +14,7 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Outbox
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import HandoffChunk

@@ -31,16 +31,16 @@ from dataclasses import field
 from functools import partial
 from itertools import chain
 
-from ..dispatch.loans import Assignments
+from ..dispatch.assignments import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
-from ..membership.roster import DepartedMember, MemberList
+from ..membership.member_list import DepartedMember, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
-from ..schema.facts import JobsInDoubt, TakeoverCompleted
+from ..schema.events import JobsInDoubt, TakeoverCompleted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
@@ -48,10 +48,10 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState, RunReport
-from .census import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
-from .doubts import jobs_in_doubt
+from .in_doubt import jobs_in_doubt
 from .phases import Phase
 from .reconcile import adopt_reported, merge, pinned_members, reassign_after_rejoin, requeue_jobs_of
+from .recovery_query import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
 from .returns import send_shard
 
 ELECTION_TIMEOUT_MS = 500

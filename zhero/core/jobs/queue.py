@@ -26,7 +26,7 @@ from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, WorkKey
 from .due import DueQueue
-from .limited import Limiter, ReadParam
+from .limiter import Limiter, ReadParam
 from .ready import ReadyQueues
 from .store import JobStore
 from .uncommitted import UncommittedGroup, UncommittedJobs

@@ -34,9 +34,9 @@ from ..schema.records import (
 )
 from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
-from .history import TOMBSTONE_MIN_MS, ResultStore
-from .limited import Limiter
-from .places import PoolKey
+from .limiter import Limiter
+from .permits import PoolKey
+from .result_store import TOMBSTONE_MIN_MS, ResultStore
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .unique import UniqueJobs

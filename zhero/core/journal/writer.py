@@ -25,12 +25,12 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_schedules
 from ..lazy_dataclass import dataclass
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
-from ..schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
+from ..schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
 from ..schema.journal import (
     AppendToSegment,
     ClusterMetadata,

@@ -24,7 +24,7 @@ from random import Random
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Outbox, Probe, SendToEndpoint
-from ..schema.facts import DeathCause, MembershipConfirmed, PeerLagging, ProcessPaused
+from ..schema.events import DeathCause, MembershipConfirmed, PeerLagging, ProcessPaused
 from ..schema.gossip import (
     Heartbeat,
     IdentityInUse,
@@ -38,7 +38,7 @@ from ..schema.gossip import (
 )
 from ..schema.members import Incarnation, MemberInfo, MemberState, ProbeResult
 from ..schema.messages import Frame
-from .roster import Member, MemberList
+from .member_list import Member, MemberList
 from .swim import Swim
 
 INDIRECT_PING_COUNT = 3

@@ -24,14 +24,14 @@ from random import Random
 
 from ..limits import NUMBER_MAX, Profile
 from ..schema.effects import Outbox, SendToEndpoint
-from ..schema.facts import Joined, PeerMisbehaved
+from ..schema.events import Joined, PeerMisbehaved
 from ..schema.gossip import IdentityInUse, MemberUpdates, SyncMembers
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.messages import Frame, Message
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
 from .detector import FailureDetector
-from .roster import DepartedMember, Member, MemberList
+from .member_list import DepartedMember, Member, MemberList
 from .swim import Swim
 
 FIRST_RETRY_MS = 200

@@ -29,11 +29,11 @@ from collections.abc import Collection, Iterable
 from ..lazy_dataclass import dataclass
 from ..limits import Limits, Profile
 from ..schema.effects import Outbox
-from ..schema.facts import MajorityLost, MajorityRegained
+from ..schema.events import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberState
-from .roster import DepartedMember, MemberList
+from .member_list import DepartedMember, MemberList
 
 DEAD_VOTER_RETENTION_MS = 10_000
 """Time for which a dead member remains a voter. It passes only while this node has the lease."""

@@ -20,7 +20,7 @@ from typing import Any
 
 from ..limits import TASKS_MAX_COUNT, Limits, Profile
 from ..schema.effects import Outbox
-from ..schema.facts import IdentityTaken, PeerMisbehaved
+from ..schema.events import IdentityTaken, PeerMisbehaved
 from ..schema.gossip import (
     PROTOCOL,
     GetTaskTable,
@@ -45,8 +45,8 @@ from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
 from .majority import Majority
+from .member_list import Member, MemberList, hash_task_table
 from .responsiveness import Responsiveness
-from .roster import Member, MemberList, hash_task_table
 from .swim import Swim
 
 CLIENT_MESSAGES = (ClientRequest, AbandonRequest, Hello)

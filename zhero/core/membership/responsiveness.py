@@ -11,10 +11,10 @@ from __future__ import annotations
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Outbox
-from ..schema.facts import PeerUnresponsive
+from ..schema.events import PeerUnresponsive
 from ..schema.members import Incarnation
 from .link import RESEND_MAX_FACTOR, Link
-from .roster import Member, MemberList
+from .member_list import Member, MemberList
 
 UNRESPONSIVE_FACTOR = RESEND_MAX_FACTOR + 2
 """Timeout as a multiple of `resend_ms`: long enough for the link to resend after a network partition has healed."""

@@ -22,7 +22,7 @@ from dataclasses import field
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX, TOMBSTONE_MS, Profile
 from ..schema.effects import Connect, Disconnect, Outbox
-from ..schema.facts import (
+from ..schema.events import (
     DeathCause,
     IdentityTaken,
     PeerDied,
@@ -38,7 +38,7 @@ from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
 from .link import Link
 from .majority import Majority
-from .roster import DepartedMember, Member, MemberList
+from .member_list import DepartedMember, Member, MemberList
 
 CONFIRMATION_COUNT = 2
 """Number of confirmations from other members at which a suspicion has its shortest timeout."""

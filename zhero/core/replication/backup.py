@@ -19,7 +19,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
 from ..schema.members import Incarnation, ShardId

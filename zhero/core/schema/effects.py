@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
-from .agenda import PendingWork
-from .facts import EngineEvent
+from .events import EngineEvent
 from .ids import JobId
 from .journal import JournalOp
 from .members import Incarnation, MemberInfo
 from .messages import Frame, Message
+from .pending_work import PendingWork
 from .requests import Answer, ClientResponse, PeerResponse, estimate_answer_bytes
 from .values import Run
 

@@ -51,7 +51,7 @@ from .entries import (
     ScheduleAdvanced,
     ScheduleSet,
 )
-from .facts import PeerMisbehaved
+from .events import PeerMisbehaved
 from .gossip import Heartbeat
 from .members import Incarnation, MemberInfo, MemberUpdate
 from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState

@@ -13,8 +13,8 @@ import os
 import sys
 from types import ModuleType
 
+from ...diagnostics.logger import LOG
 from ...errors import NotRunning, TaskNotFound
-from ...logger import LOG
 
 IMPORT_NAME = "__mp_main__"
 

@@ -30,7 +30,7 @@ from functools import partial
 from typing import cast
 
 from ...core.schema.values import Failure, Outcome, Progress, Status
-from ...logger import LOG
+from ...diagnostics.logger import LOG
 from ..blocking import WorkerThread, in_thread
 from .child import (
     CODE_DELETED,

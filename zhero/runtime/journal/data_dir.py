@@ -22,8 +22,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ...cluster.private_files import try_lock, write_atomically
+from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
-from ...logger import LOG
 
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"

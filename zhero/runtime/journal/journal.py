@@ -38,8 +38,8 @@ from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault, JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
 from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
-from .leftovers import DELETED_DATABASE_FILE, close_unchanged, remove_journal
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
+from .orphans import DELETED_DATABASE_FILE, close_unchanged, remove_journal
 from .reserve import DiskReserve
 from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, chunks_op, is_damage, merge_ops
 from .wal import find_wal_damage

@@ -26,8 +26,8 @@ from ...codec import frames as wire
 from ...core.limits import CLIENTS_MAX_COUNT
 from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Rejected
+from ...diagnostics.logger import LOG
 from ...errors import BindFailed
-from ...logger import LOG
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow

@@ -15,12 +15,12 @@ from random import Random
 from typing import Protocol
 
 from ...core.schema.ids import NodeId
-from ..judges.outside import ClusterChecker
-from ..judges.remains import DiskHistory
+from ..checkers.cluster import ClusterChecker
+from ..checkers.disk_history import DiskHistory
+from ..environment.disk import SimDisk
+from ..processes.address import SimAddress
 from ..processes.node import SimNode
-from ..processes.place import SimAddress
-from ..scene import DiskScenario
-from ..surroundings.disk import SimDisk
+from ..scenario import DiskScenario
 
 SHUTDOWN_MAX_US = 60_000_000
 """The maximum time that a node with a failed disk takes to exit, even if its loop is blocked."""

@@ -54,8 +54,8 @@ from ...core.schema.requests import (
 )
 from ...core.schema.values import Header, JobState
 from ...errors import Bug
-from ..story import InvariantViolation, TraceStep, format_value
-from .ledger import JobModel
+from ..trace import InvariantViolation, TraceStep, format_value
+from .jobs import JobModel
 from .schedules import ScheduleModel
 
 _PASSIVE_METHODS = ("give_up",)

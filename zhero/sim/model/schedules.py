@@ -32,9 +32,9 @@ from ...core.schema.requests import (
     StopTask,
 )
 from ...core.schema.values import Outcome, Status, TaskSpec
-from ..story import InvariantViolation, TraceStep, format_value
-from .books import ModelJob
-from .ledger import JobModel
+from ..trace import InvariantViolation, TraceStep, format_value
+from .jobs import JobModel
+from .state import ModelJob
 
 _FAILURE_STATUSES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)
 

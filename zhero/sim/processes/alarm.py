@@ -7,7 +7,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from ..surroundings.clock import SimClock
+from ..environment.clock import SimClock
 
 
 class SimScheduler(Protocol):

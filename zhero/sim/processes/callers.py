@@ -31,7 +31,7 @@ from ...core.schema.requests import (
     Leave,
     Welcome,
 )
-from ..surroundings.network import SimChannel, SimNetwork
+from ..environment.network import SimChannel, SimNetwork
 from ..workload import Workload
 
 CallLater = Callable[[int, Callable[[], None]], None]

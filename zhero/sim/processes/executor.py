@@ -13,7 +13,7 @@ from random import Random
 
 from ...core.schema.ids import JobId
 from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, interrupted_report
-from ..story import InvariantViolation
+from ..trace import InvariantViolation
 from ..workload import SimTask
 
 CallLater = Callable[[int, Callable[[], None]], None]

@@ -32,13 +32,17 @@ from ...core.schema.effects import (
     Start,
 )
 from ...core.schema.entries import Entry
-from ...core.schema.facts import DiskFailed, IdentityTaken
+from ...core.schema.events import DiskFailed, IdentityTaken
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...core.schema.requests import AbandonRequest, Answer, Call, ClientRequest, Enqueue, Leave, LeaveResult
 from ...core.schema.values import Run, RunReport, TaskSpec
+from ..environment.calendar import WALL_CLOCK_STEP_MS, next_cron_time
+from ..environment.clock import SimClock
+from ..environment.disk import SimDisk, SimJournalThread
+from ..environment.network import SimNetwork
 from ..model.invariants import (
     EngineChecker,
     FairnessChecker,
@@ -48,20 +52,16 @@ from ..model.invariants import (
     ShutdownChecker,
     StepChecker,
 )
-from ..model.ledger import JobModel
+from ..model.jobs import JobModel
 from ..model.schedules import ScheduleModel
-from ..scene import Scenario
-from ..story import InvariantViolation, TraceStep
-from ..surroundings.calendar import WALL_CLOCK_STEP_MS, next_cron_time
-from ..surroundings.clock import SimClock
-from ..surroundings.disk import SimDisk, SimJournalThread
-from ..surroundings.network import SimNetwork
+from ..scenario import Scenario
+from ..trace import InvariantViolation, TraceStep
 from ..workload import SimOptions, SimTask
 from .alarm import SimAlarm
 from .executor import SimExecutor
-from .heart import SimHeartbeat
+from .heartbeat import SimHeartbeat
 from .loop import SimLoop
-from .notes import ObservedState
+from .observed import ObservedState
 from .sockets import SimSockets
 
 STEPS_MAX_COUNT = 400_000

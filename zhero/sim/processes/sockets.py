@@ -11,7 +11,7 @@ from typing import Protocol
 
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
-from ..surroundings.network import SimChannel, SimNetwork, SimProcess, SimSubscription
+from ..environment.network import SimChannel, SimNetwork, SimProcess, SimSubscription
 
 _JOIN_CHANNEL_US = (3_000_000, 8_000_000)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import form_cluster
+from tests.unit.engine_cluster import form_cluster
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, FindJob, JobList, Refusal, Refused

@@ -11,7 +11,7 @@ from zhero.core.api.listing import SCAN_COUNT
 from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Reply, Send
-from zhero.core.schema.facts import TaskMissing
+from zhero.core.schema.events import TaskMissing
 from zhero.core.schema.ids import NO_JOB, JobId, child_job_id, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
-from zhero.core.membership import roster
-from zhero.core.schema.facts import TaskMixed
+from tests.unit.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
+from zhero.core.membership import member_list
+from zhero.core.schema.events import TaskMixed
 from zhero.core.schema.gossip import GetTaskTable
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
@@ -108,14 +108,14 @@ def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
 
 def test_task_table_hash_matches_the_first_release() -> None:
     table = (TaskSpec("tick", frequency_ms=1_000, sensitive=("token",)), TaskSpec("h\xe9\ud800", backups=2))
-    assert roster.hash_task_table({spec.name: spec for spec in table}) == 6905661383838786143
+    assert member_list.hash_task_table({spec.name: spec for spec in table}) == 6905661383838786143
 
 
 def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = form_cluster("a", "b", "c")
     with monkeypatch.context() as later_version:
         # A newer version hashes options that this one does not decode.
-        later_version.setattr(roster, "hash_task_table", lambda *_: 42)
+        later_version.setattr(member_list, "hash_task_table", lambda *_: 42)
         redefine(cluster.peers["b"], TICK)
     cluster.run(5_000)
     a = cluster.peers["a"]

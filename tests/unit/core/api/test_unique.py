@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import FAILURE, Node
-from tests.unit.cluster import Cluster, Peer, form_cluster
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
 from zhero.core.membership import membership
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import Replaced
-from zhero.core.schema.facts import JobMerged
+from zhero.core.schema.events import JobMerged
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, Leave, LeaveResult, PauseJobs, Refusal, Refused

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import Cluster
+from tests.unit.engine_cluster import Cluster
 from zhero.core.dispatch.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
-from zhero.core.schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from zhero.core.schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from zhero.core.schema.ids import occurrence_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (

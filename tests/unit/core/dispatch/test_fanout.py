@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
-from tests.unit.cluster import ALL, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import ALL, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId, child_job_id, keyed_id
 from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS

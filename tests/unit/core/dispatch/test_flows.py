@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer, form_cluster
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION

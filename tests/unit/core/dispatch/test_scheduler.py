@@ -9,7 +9,7 @@ import pytest
 from tests.conversations.harness import ME, START_MS, Node
 from zhero.core.dispatch.scheduler import DUE_MAX_COUNT
 from zhero.core.schema.effects import Reply
-from zhero.core.schema.facts import TaskScheduled, TaskUnscheduled
+from zhero.core.schema.events import TaskScheduled, TaskUnscheduled
 from zhero.core.schema.ids import child_job_id, occurrence_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import WRITE_DURATION_MS, Peer
-from tests.unit.test_recovery import crash, restart
-from tests.unit.test_replication import backup_of, cluster_with_slotless_primary
+from tests.unit.core.replication.test_primary import backup_of, cluster_with_slotless_primary
+from tests.unit.core.test_recovery import crash, restart
+from tests.unit.engine_cluster import WRITE_DURATION_MS, Peer
 from zhero.core.membership import membership
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.ids import JobId

@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.draining import Draining
-from zhero.core.failover.transfer import Handoffs
+from zhero.core.failover.handoff import Handoffs
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send
-from zhero.core.schema.facts import JobFinished, PeerDied, PeerSuspected, Rejoined
+from zhero.core.schema.events import JobFinished, PeerDied, PeerSuspected, Rejoined
 from zhero.core.schema.gossip import SyncMembers
 from zhero.core.schema.ids import JobId, NodeId, child_job_id
 from zhero.core.schema.members import Incarnation
@@ -41,7 +41,7 @@ from zhero.core.schema.requests import (
     Welcome,
 )
 from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status, TaskSpec
-from zhero.sim.surroundings.disk import SimDisk
+from zhero.sim.environment.disk import SimDisk
 
 
 def living(cluster: Cluster) -> list[Peer]:

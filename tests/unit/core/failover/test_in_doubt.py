@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.unit.cluster import Cluster, Peer, form_cluster
-from zhero.core.failover.doubts import HANDOFF_WAIT_MS
-from zhero.core.schema.facts import JobsInDoubt
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS
+from zhero.core.schema.events import JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.members import MemberState, MemberUpdate

@@ -6,15 +6,15 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox
-from zhero.core.schema.facts import OwnerChanged
+from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
 from zhero.core.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk

@@ -7,20 +7,20 @@ from random import Random
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.unit.journals import A, B, journal_of, shard_with_jobs
 from zhero.core.failover.rejoin import Rejoin
 from zhero.core.failover.returns import ReturnedShards
 from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import MemberList
-from zhero.core.schema.facts import TakeoverCompleted
+from zhero.core.membership.member_list import MemberList
+from zhero.core.schema.events import TakeoverCompleted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
-from zhero.sim.surroundings.disk import SimDisk
+from zhero.sim.environment.disk import SimDisk
 
 SLOW_MS = 60_000
 SMALL_DAMAGE_SEED = 1

@@ -8,9 +8,9 @@ from itertools import pairwise
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
-from zhero.core.schema.facts import JobFinished, OwnerChanged, TakeoverCompleted
+from zhero.core.schema.events import JobFinished, OwnerChanged, TakeoverCompleted
 from zhero.core.schema.ids import JobId, child_job_id
 from zhero.core.schema.messages import ActiveAssignments
 from zhero.core.schema.payloads import NO_PARAMS

@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import Cluster, StartedRun, T, form_cluster
-from tests.unit.test_recovery import crash, restart
+from tests.unit.core.test_recovery import crash, restart
+from tests.unit.engine_cluster import Cluster, StartedRun, T, form_cluster
 from zhero.codec.values import encode
 from zhero.core.journal import writer
 from zhero.core.schema.constraints import LimitSpec

@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from zhero.core.jobs.history import ResultStore
+from zhero.core.jobs.result_store import ResultStore
 from zhero.core.limits import TOMBSTONE_MS, Limits
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
@@ -78,7 +78,7 @@ def test_count_limit_holds_after_a_job_finishes_twice(store: ResultStore) -> Non
 
 
 def test_repeatedly_dropped_outcomes_leak_no_memory(store: ResultStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.jobs.history.STALE_MAX_COUNT", 20)
+    monkeypatch.setattr("zhero.core.jobs.result_store.STALE_MAX_COUNT", 20)
     store.add(B, SUCCEEDED, None, 0, 10**6)
     tracemalloc.start()
     for at_ms in range(2000):

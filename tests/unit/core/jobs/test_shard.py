@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from zhero.core.jobs import queue
-from zhero.core.jobs.history import TOMBSTONE_MIN_MS
+from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import FAILURE, Node
-from tests.unit.cluster import Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.membership import membership
 from zhero.core.schema.entries import CheckpointSaved

@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.unit.journals import HEADER, A, shard_with_jobs
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Assigned, Done, Put
-from zhero.core.schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
+from zhero.core.schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.payloads import NO_PARAMS

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.unit.cluster import TICK, Cluster, Peer, form_cluster
+from tests.unit.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.schema.effects import Outbox
-from zhero.core.schema.facts import MajorityLost, MajorityRegained
+from zhero.core.schema.events import MajorityLost, MajorityRegained
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused

@@ -1,6 +1,6 @@
 """The task table hash, which members of different releases compare."""
 
-from zhero.core.membership.roster import hash_task_table
+from zhero.core.membership.member_list import hash_task_table
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.values import Pause, TaskSpec
 

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer
+from tests.unit.engine_cluster import Cluster, Peer
 from zhero.core.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
-from zhero.core.schema.facts import (
+from zhero.core.schema.events import (
     DeathCause,
     IdentityTaken,
     Joined,

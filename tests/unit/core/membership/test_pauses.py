@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import Node
-from tests.unit.cluster import Cluster, T, form_cluster
+from tests.unit.engine_cluster import Cluster, T, form_cluster
 from zhero.codec.matching import matches
 from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS
 from zhero.core.membership.pauses import Pauses
-from zhero.core.schema.facts import OccurrenceSkipped, TaskPaused
+from zhero.core.schema.events import OccurrenceSkipped, TaskPaused
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     ActionResult,

@@ -1,7 +1,7 @@
 """A member that sends heartbeats but answers no requests is reported; a blocked event loop is not."""
 
-from tests.unit.cluster import Cluster
-from zhero.core.schema.facts import PeerUnresponsive
+from tests.unit.engine_cluster import Cluster
+from zhero.core.schema.events import PeerUnresponsive
 from zhero.core.schema.values import TaskSpec
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer, form_cluster
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
-from zhero.core.schema.facts import PeerMisbehaved
+from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import AppendEntries, Frame, Message, ReplicaAck, ShardMoved, SnapshotChunk

@@ -7,10 +7,10 @@ import runpy
 import pytest
 
 import zhero
-from tests.unit.cluster import form_cluster
+from tests.unit.engine_cluster import form_cluster
 from zhero.codec.values import encode
 from zhero.core.schema.definitions import Definition, parse_definition
-from zhero.core.schema.facts import TaskMixed
+from zhero.core.schema.events import TaskMixed
 from zhero.core.schema.requests import Enqueue
 from zhero.core.schema.values import TaskSpec
 from zhero.tasks.internals import internals

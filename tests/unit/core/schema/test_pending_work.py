@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.cluster import form_cluster
+from tests.unit.engine_cluster import form_cluster
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
-from zhero.core.schema.agenda import PendingWork
 from zhero.core.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished
+from zhero.core.schema.pending_work import PendingWork
 from zhero.core.schema.requests import AwaitResult, CountJobs, JobResult
 from zhero.errors import Bug
 

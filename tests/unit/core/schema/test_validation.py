@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cluster import ALL, ONCE, TICK, T, form_cluster
+from tests.unit.engine_cluster import ALL, ONCE, TICK, T, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.failover.reconcile import adopt_reported
 from zhero.core.jobs.shard import Shard
@@ -20,7 +20,7 @@ from zhero.core.limits import (
     Limits,
 )
 from zhero.core.replication.log import ShardLog
-from zhero.core.schema.facts import PeerMisbehaved
+from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import ActiveAssignment, Frame, OwnerAnnouncement

@@ -14,7 +14,7 @@ from zhero.core.schema.values import Disposition
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
 
-from ...test_executor import Harness, nothing, task, until
+from .test_executor import Harness, nothing, task, until
 
 Current = "asyncio.Task[Any]"
 

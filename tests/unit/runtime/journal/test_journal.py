@@ -32,7 +32,7 @@ from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import MemberList
+from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.constraints import RateLimiterState
@@ -69,7 +69,7 @@ from zhero.runtime.journal.journal import PAGE_BYTES, VERSION, Journal
 from zhero.runtime.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero.runtime.journal.tables import Op
 from zhero.runtime.journal.wal import find_wal_damage
-from zhero.sim.surroundings.disk import SimDisk
+from zhero.sim.environment.disk import SimDisk
 
 TIMEOUT_S = 60.0
 INCARNATION = Incarnation(NodeId(bytes(16)), 1_000, 0)

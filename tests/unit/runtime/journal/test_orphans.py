@@ -11,7 +11,7 @@ import pytest
 from zhero.core.schema.effects import Persist
 from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, DataDir, unlocked_slots
 from zhero.runtime.journal.journal import Journal
-from zhero.runtime.journal.leftovers import (
+from zhero.runtime.journal.orphans import (
     DELETED_DATABASE_FILE,
     INSPECT_MAX_BYTES,
     JournalSummary,

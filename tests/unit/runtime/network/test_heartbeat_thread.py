@@ -18,7 +18,7 @@ from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.heart import HeartbeatConfig, HeartbeatThread
+from zhero.runtime.network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context
 

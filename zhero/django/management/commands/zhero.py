@@ -9,7 +9,7 @@ from typing import Any
 from zhero.django.backend import Backend
 from zhero.django.contract import BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
-from zhero.serving import run
+from zhero.hosting.serving import run
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]

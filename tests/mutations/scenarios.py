@@ -1,0 +1,89 @@
+"""The named scenarios in which mutations are tried."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from zhero.sim.environment.routes import NetworkQuality
+from zhero.sim.scenario import Scenario
+from zhero.sim.workload import Feature
+
+SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
+"""A single node, whose every step the model predicts."""
+ROUGH = Scenario(
+    nodes=4,
+    hosts=2,
+    profile="fast",
+    seeds="first",
+    idle=True,
+    faults={
+        **{"crash": 9_000, "pause": 3_000, "block": 6_000, "freeze": 12_000, "false hint": 2_000},
+        **{"cut": 4_000, "one-way cut": 4_000, "split": 6_000, "bridge": 8_000, "loss": 3_000},
+    },
+)
+"""An idle cluster with most kinds of process and network faults."""
+PAUSES = replace(ROUGH, faults={"pause": 1_200})
+"""An idle cluster whose only faults are frequent pauses."""
+CHURN = replace(
+    ROUGH,
+    nodes=6,
+    hosts=6,
+    restart_probability=1.0,
+    faults={"leave": 1_500, "cut": 1_000, "one-way cut": 1_000, "loss": 800},
+)
+"""Members leave and return while routes are cut, so that member lists differ for a long time."""
+ROUGH_WITH_LOAD = replace(ROUGH, idle=False)
+HARD = Scenario(
+    nodes=4,
+    hosts=2,
+    profile="fast",
+    late_nodes=1,
+    drift_ppm=100,
+    restart_probability=0.9,
+    faults={
+        **{"crash": 5_000, "leave": 9_000, "pause": 6_000, "freeze": 15_000},
+        **{"cut": 6_000, "split": 6_000, "bridge": 12_000, "loss": 4_000},
+    },
+)
+"""A busy cluster with most kinds of process and network faults."""
+CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True, faults={"leave": 12_000, "block": 9_000, "loss": 4_000})
+DEATHS = Scenario(nodes=3, hosts=3, profile="fast", faults={"crash": 10_000}, restart_probability=1.0)
+"""Rare crashes, long after startup. The cluster must survive each one, and none exempts a later violation."""
+SLOW_NETWORK = replace(DEATHS, network_quality=NetworkQuality((100_000, 300_000), 0.0))
+"""Rare crashes on a slow network, where a dying node loses whatever it confirmed before replicating it."""
+BLOCKED_LOOPS = Scenario(
+    nodes=4,
+    hosts=4,
+    profile="fast",
+    calm=True,
+    faults={"block": 1_500},
+    network_quality=NetworkQuality((20_000, 100_000), 0.1),
+)
+"""Every event loop is blocked repeatedly, with no other fault."""
+
+CRON = replace(DEATHS, drift_ppm=100)
+"""Rare crashes, with cron tasks."""
+
+LIMITED = DEATHS
+"""Rare crashes, with concurrency limits and rate limits."""
+
+WORKFLOWS = DEATHS
+"""Rare crashes, with workflows."""
+
+SCENARIOS = {
+    "alone": SINGLE_NODE,
+    "rough": ROUGH,
+    "still": PAUSES,
+    "coming": CHURN,
+    "asking": ROUGH_WITH_LOAD,
+    "hard": HARD,
+    "calm": CALM,
+    "deaths": DEATHS,
+    "far": SLOW_NETWORK,
+    "late": BLOCKED_LOOPS,
+    "calendar": CRON,
+    "limited": LIMITED,
+    "flowing": WORKFLOWS,
+}
+FEATURES: dict[str, tuple[Feature, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
+"""The optional features that each scenario enables."""

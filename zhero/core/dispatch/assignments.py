@@ -1,0 +1,648 @@
+"""The jobs that this node runs as a worker, for its own shards and for other primaries.
+
+An *assignment* lasts until its run ends, and never times out. The worker then sends a report to the primary, and keeps
+the report until the primary acknowledges that it is committed. When a shard moves to another primary, its assignments
+and unacknowledged reports move with it.
+
+The number of assignments is bounded by the capacity of the executor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from ...errors import Bug
+from ..lazy_dataclass import dataclass
+from ..membership.majority import Majority
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards
+from ..schema.effects import Outbox
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
+from ..schema.messages import (
+    ActiveAssignment,
+    ActiveAssignments,
+    AssignJobs,
+    AssignmentsMissing,
+    CannotStop,
+    CheckAssignments,
+    RecallJobs,
+    ReportsAcked,
+    ReturnJobs,
+    RunsFinished,
+    RunsObsolete,
+    RunsStarted,
+    ShardMoved,
+)
+from ..schema.values import Progress, Run, RunReport
+from .flow_control import FlowControl
+from .shard_moves import ShardMoves
+from .start_gate import StartGate
+
+UNACKED_MAX_COUNT = 100_000
+"""Number of unacknowledged reports above which those for primaries that are no longer members are dropped."""
+FENCED_MAX_COUNT = 10_000
+"""Maximum number of fenced shards that are remembered."""
+REJECTED_MAX_COUNT = 10_000
+"""Maximum number of rejected jobs that are remembered."""
+ASSIGNMENTS_PER_MESSAGE = 500
+
+
+@dataclass(slots=True)
+class Assignment:
+    """A job that is assigned to this node.
+
+    Attributes:
+        shard_id: The shard of the job, or None if the run was abandoned and no primary needs its report.
+        report: The report of the finished run, kept until the primary acknowledges it.
+        started_as_attempt: The attempt number that the executor knows, if the job was assigned again while it was
+            running. Otherwise 0.
+        is_orphaned: Whether this node has declared the primary dead and no other node has taken over yet.
+        is_unstoppable: Whether the executor cannot interrupt the run.
+    """
+
+    shard_id: ShardId | None
+    run: Run
+    has_started: bool = False
+    report: RunReport | None = None
+    started_as_attempt: int = 0
+    is_orphaned: bool = False
+    is_unstoppable: bool = False
+
+
+class Assignments:
+    """The jobs that are assigned to this node, and the reports that their primaries have not acknowledged.
+
+    Args:
+        shards: The shards of which this node is the primary.
+        start_gate: Passes the jobs of other primaries to the executor, and stops runs.
+
+    Attributes:
+        moves: The shards that are known to have moved to other primaries.
+        flow_control: The windows of the primaries that assign jobs to this node.
+    """
+
+    def __init__(
+        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: LocalShards, start_gate: StartGate
+    ) -> None:
+        self.start_gate = start_gate
+        self.moves = ShardMoves()
+        self.flow_control = FlowControl(member_list, outbox)
+        self._member_list = member_list
+        self._majority = majority
+        self._active_log = shards.get_active
+        self._outbox = outbox
+        self._pending_work = outbox.pending_work
+        self._in_flight: dict[JobId, Assignment] = {}
+        self._unacked: dict[JobId, Assignment] = {}
+        self._queued: dict[JobId, Assignment] = {}  # assignments that wait for an earlier run of the same job to end
+        self._rejected: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
+        self.last_occurrences: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
+        self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
+        self._reports: dict[ShardId, list[RunReport]] = {}
+        self._started: dict[ShardId, list[JobId]] = {}
+        self._progress: dict[ShardId, dict[JobId, Progress]] = {}
+        self._fenced: dict[
+            ShardId, Incarnation
+        ] = {}  # shard -> the node that is taking it over; its assignments are rejected
+        self.is_closed = False  # if true, this node is leaving and accepts no new jobs
+
+    # --- capacity and outgoing messages -------------------------------------------------------------------------------
+
+    @property
+    def in_flight_count(self) -> int:
+        return len(self._in_flight) + len(self._queued)
+
+    @property
+    def free_capacity(self) -> int:
+        """The number of jobs that this node can accept now, not counting slots that are offered to primaries."""
+        if self.is_closed or not self._majority.has_lease:
+            return 0
+        offers = self.flow_control.offered
+        offered = sum(offers.values()) if offers else 0
+        return self._member_list.local.capacity - len(self._in_flight) - len(self._queued) - offered
+
+    @property
+    def has_waiting_primaries(self) -> bool:
+        """Whether any primary is waiting for a free slot on this node."""
+        return bool(self.flow_control.waiting)
+
+    def process_pending(self, has_local_work: bool) -> None:
+        """Send pending reports, start queued runs, and offer free slots to waiting primaries.
+
+        `has_local_work` is true if jobs of this node's own shards also compete for the slots.
+        """
+        self._send_reports()  # reports go first, or the window in a report would overwrite the offer
+        if self._queued:
+            for job in [job for job in self._queued if job not in self._in_flight]:
+                self._start_queued(job)
+        flow_control = self.flow_control
+        if flow_control.waiting or flow_control.throttled:
+            flow_control.offer_slots(self.free_capacity, has_local_work)
+        self._pending_work.assignments = bool(flow_control.waiting or flow_control.throttled or self._queued)
+
+    def _send_reports(self) -> None:
+        if self._started or self._progress:
+            self._send_started()
+        reports, self._reports = self._reports, {}
+        for shard_id, finished in reports.items():
+            size = 100 + 30 * len(finished) + sum([len(report.outcome.result) for report in finished])
+            window = self.flow_control.next_window(shard_id.primary, is_closed=self.is_closed)
+            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window), size)
+
+    def _send_started(self) -> None:
+        for shard_id, jobs in self._started.items():
+            self._outbox.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
+        for shard_id, progress in self._progress.items():
+            size = 100 + sum([60 + 4 * len(update.text) for update in progress.values()])
+            self._outbox.send_reliable(
+                shard_id.primary, RunsStarted(shard_id, list(progress), list(progress.values())), size
+            )
+        self._started, self._progress = {}, {}
+
+    # --- accepting jobs -----------------------------------------------------------------------------------------------
+
+    def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
+        """Accept and start runs from one of this node's own shards."""
+        in_flight = self._in_flight
+        self.flow_control.add_count(shard_id.primary, len(runs))
+        to_start: list[Run] = []
+        if self._rejected:
+            self.take_rejected([run.job for run in runs])
+        for run in runs:
+            if run.job in in_flight or run.number:
+                self._add(Assignment(shard_id, run), to_start)
+            else:
+                in_flight[run.job] = Assignment(shard_id, run)
+                to_start.append(run)
+        self._outbox.start(to_start)
+
+    def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
+        """Add an already counted assignment. Append its run to `to_start`, or queue it behind an earlier run."""
+        run = assignment.run
+        if run.number:
+            task = run.header.task
+            self.last_occurrences[task] = max(run.number, self.last_occurrences.get(task, 0))
+        if run.job in self._in_flight:
+            self._queued[run.job] = assignment
+            self._pending_work.assignments = True
+        else:
+            self._in_flight[run.job] = assignment
+            to_start.append(run)
+
+    def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
+        """Accept jobs from another primary, and return those that this node cannot run or has no capacity for."""
+        shard_id = message.shard_id
+        if shard_id.primary != sender:
+            return
+        flow_control = self.flow_control
+        flow_control.offered.pop(sender, None)
+        returned: list[JobId] = []
+        to_start: list[Run] = []
+        specs, in_flight, queued, unacked = self._member_list.local.specs, self._in_flight, self._queued, self._unacked
+        is_fenced = shard_id in self.moves.destinations or shard_id in self._fenced
+        initial_capacity = capacity = self.free_capacity
+        runs = message.runs
+        if self._rejected:
+            self.take_rejected([run.job for run in runs])
+        for run in runs:
+            job = run.job
+            if is_fenced or job in queued or run.header.task not in specs:
+                returned.append(job)
+            elif job in in_flight and self._adopt_running(shard_id, run):
+                continue
+            elif capacity > 0:
+                capacity -= 1
+                if job in unacked:
+                    del unacked[job]
+                if job in in_flight or run.number:
+                    self._add(Assignment(shard_id, run), to_start)
+                else:
+                    in_flight[job] = Assignment(shard_id, run)
+                    to_start.append(run)
+            else:
+                returned.append(job)
+        flow_control.add_count(sender, initial_capacity - capacity)
+        self.start_gate.start(to_start, shard_id, message.after_index)
+        if returned:
+            self._remember_rejected(runs, returned)
+            self._pending_work.assignments = True
+        if returned and shard_id not in self.moves.destinations:
+            self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender)))
+        wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
+        if wants_slots and not self.is_closed:
+            flow_control.waiting[sender] = None
+
+    def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
+        """Remember that the `returned` jobs never started here.
+
+        A primary that is handing off its shard may miss `ReturnJobs`. `handle_check` then repeats it to the next
+        primary.
+        """
+        returned = set(returned)
+        # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
+        self._rejected.update((run.job, None) for run in runs if run.attempt == 1 and run.job in returned)
+        while len(self._rejected) > REJECTED_MAX_COUNT:
+            del self._rejected[next(iter(self._rejected))]
+
+    def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
+        """Return those of `jobs` that this node rejected and certainly never started, and forget them."""
+        rejected = [job for job in jobs if job in self._rejected]
+        for job in rejected:
+            del self._rejected[job]
+        return rejected
+
+    def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
+        """Let a run that is already in progress count as the new assignment `run`, and return whether it does.
+
+        This is allowed if the earlier assignment came from the same shard, from this node, or from a former member.
+        """
+        assignment = self._in_flight.get(run.job)
+        old = None if assignment is None else assignment.shard_id
+        if assignment is None or old is None:
+            return False
+        if (
+            old != shard_id
+            and old.primary.node != self._member_list.local.incarnation.node
+            and old.primary in self._member_list
+        ):
+            return False
+        self._decrease_count(assignment)
+        self.flow_control.add_count(shard_id.primary, 1)
+        assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
+        assignment.shard_id, assignment.run = shard_id, run
+        if assignment.has_started:
+            self._started.setdefault(shard_id, []).append(run.job)
+            self._pending_work.assignments = True
+        return True
+
+    # --- running and finishing ----------------------------------------------------------------------------------------
+
+    def handle_started(self, jobs: Sequence[JobId]) -> list[JobId]:
+        """Record that the executor has started `jobs`. Return the local ones, and queue messages for the others."""
+        local: list[JobId] = []
+        for job in jobs:
+            assignment = self._in_flight.get(job)
+            if assignment is None or assignment.shard_id is None:
+                continue
+            assignment.has_started = True
+            if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
+                local.append(job)
+            else:
+                self._started.setdefault(assignment.shard_id, []).append(job)
+                self._pending_work.assignments = True
+        return local
+
+    def handle_progress(self, updates: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
+        """Handle progress from the executor. Return the updates for local jobs, and queue messages for the others."""
+        local: dict[JobId, Progress] = {}
+        for job, progress in updates.items():
+            assignment = self._in_flight.get(job)
+            if assignment is None or assignment.shard_id is None:
+                continue
+            if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
+                local[job] = progress
+            else:
+                self._progress.setdefault(assignment.shard_id, {})[job] = progress
+                self._pending_work.assignments = True
+        return local
+
+    def handle_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
+        """Handle the executor's reports of finished runs, and queue those for other primaries to be sent.
+
+        Returns:
+            The reports for this node's own shards, by shard, and the reports that no primary is waiting for.
+        """
+        local: dict[ShardId, list[RunReport]] = {}
+        unknown: list[RunReport] = []
+        in_flight = self._in_flight
+        current_shard: ShardId | None = None
+        is_local = True
+        current_reports: list[RunReport] = []  # the reports for `current_shard`
+        groups: list[tuple[ShardId, list[RunReport], bool]] = []
+        for report in reports:
+            assignment = in_flight.get(report.job)
+            if assignment is None or (assignment.started_as_attempt or assignment.run.attempt) != report.attempt:
+                unknown.append(report)
+                continue
+            if assignment.started_as_attempt:
+                report = replace(report, attempt=assignment.run.attempt)
+            del in_flight[report.job]
+            if self._queued and report.job in self._queued:
+                self._start_queued(report.job)
+            if assignment.shard_id is None:
+                unknown.append(report)
+                continue
+            if assignment.shard_id is not current_shard:
+                current_shard, current_reports = assignment.shard_id, []
+                is_local = self._active_log(current_shard) is not None
+                groups.append((current_shard, current_reports, is_local))
+            current_reports.append(report)
+            if not is_local:
+                assignment.report = report
+                self._unacked[report.job] = assignment
+        for shard_id, shard_reports, is_local in groups:
+            self.flow_control.add_count(shard_id.primary, -len(shard_reports))
+            if is_local:
+                local.setdefault(shard_id, []).extend(shard_reports)
+            elif (
+                shard_id.primary.node != self._member_list.local.incarnation.node
+            ):  # otherwise the shard's primary is not known yet
+                self._reports.setdefault(shard_id, []).extend(shard_reports)
+                self._pending_work.assignments = True
+        if len(self._unacked) > UNACKED_MAX_COUNT:
+            expired = [
+                job
+                for job, assignment in self._unacked.items()
+                if assignment.shard_id and assignment.shard_id.primary not in self._member_list
+            ]
+            for job in expired:
+                del self._unacked[job]
+        return local, unknown
+
+    def _start_queued(self, job: JobId) -> None:
+        """Start the queued run of a job whose earlier run has ended, unless this node lacks a majority."""
+        if self._majority.has_lease:
+            assignment = self._in_flight[job] = self._queued.pop(job)
+            self._outbox.start([assignment.run])
+
+    def _decrease_count(self, assignment: Assignment) -> None:
+        if assignment.shard_id is not None:
+            self.flow_control.add_count(assignment.shard_id.primary, -1)
+
+    def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked) -> None:
+        """Drop the reports that the primary has committed."""
+        unacked = self._unacked
+        shard_id: ShardId | None = message.shard_id
+        for job in message.jobs:
+            assignment = unacked.get(job)
+            if assignment is not None and (assignment.shard_id is shard_id or assignment.shard_id == message.shard_id):
+                shard_id = assignment.shard_id  # most assignments share this object, so the identity test succeeds
+                del unacked[job]
+
+    def handle_recall(self, sender: Incarnation, message: RecallJobs) -> None:
+        """Stop the listed runs, or return them if they are still queued. Finished runs are reported as usual."""
+        for job in message.jobs:
+            queued = self._queued.get(job)
+            if queued is not None and queued.shard_id == message.shard_id:
+                del self._queued[job]
+                self._decrease_count(queued)
+                self._remember_rejected([queued.run], [job])
+                window = self.flow_control.next_window(sender, is_closed=self.is_closed)
+                self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, [job], window))
+                continue
+            assignment = self._in_flight.get(job)
+            if assignment is not None and assignment.shard_id == message.shard_id:
+                self.start_gate.stop(job)
+
+    def handle_runs_obsolete(self, sender: Incarnation, message: RunsObsolete) -> None:
+        """Abandon runs that their primary no longer needs, because it declared this node dead or reassigned them."""
+        for job in message.jobs:
+            assignment = self._in_flight.get(job)
+            if assignment is not None and assignment.shard_id == message.shard_id:
+                self._abandon(assignment)
+
+    def _abandon(self, assignment: Assignment) -> None:
+        """Stop a run, and discard its report when it arrives."""
+        self._decrease_count(assignment)
+        assignment.shard_id = None
+        self.start_gate.stop(assignment.run.job)
+
+    def handle_cannot_stop(self, job: JobId) -> bool:
+        """Handle a run that the executor cannot stop. Return True for a local job, and notify the primary otherwise."""
+        assignment = self._in_flight.get(job)
+        if assignment is not None:
+            assignment.is_unstoppable = True
+        if assignment is None or assignment.shard_id is None:
+            return False
+        if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
+            return True
+        self._outbox.send_reliable(assignment.shard_id.primary, CannotStop(assignment.shard_id, job))
+        return False
+
+    def handle_check(self, sender: Incarnation, message: CheckAssignments) -> None:
+        """Reply to a primary that asks about old assignments: resend reports, and list the jobs that are not here."""
+        missing: list[JobId] = []
+        for job in message.jobs:
+            unacked = self._unacked.get(job)
+            if unacked is not None and unacked.shard_id == message.shard_id and unacked.report is not None:
+                self._reports.setdefault(message.shard_id, []).append(unacked.report)  # the first report was lost
+            elif not self.holds(job, message.shard_id):
+                missing.append(job)
+        returned = self.take_rejected(missing)
+        if returned:
+            window = self.flow_control.next_window(sender, is_closed=self.is_closed)
+            self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, returned, window))
+            missing = [job for job in missing if job not in returned]
+        if missing:
+            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
+
+    def holds(self, job: JobId, shard_id: ShardId) -> bool:
+        """Return whether this node has an assignment or an unacknowledged report for `job` from this shard."""
+        return any(
+            (assignment := table.get(job)) is not None and assignment.shard_id == shard_id
+            for table in (self._in_flight, self._queued, self._unacked)
+        )
+
+    def resume_shard(self, shard_id: ShardId) -> None:
+        """Note that this node is the active primary of a shard again, so that it applies the reports kept for it."""
+        self._newly_local.add(shard_id)
+
+    # --- changes of primary -------------------------------------------------------------------------------------------
+
+    def list_for_shard(self, shard_id: ShardId) -> list[ActiveAssignment]:
+        """Return the assignments from a shard, including finished ones whose report is not acknowledged."""
+        assignments: list[ActiveAssignment] = []
+        for table in (self._in_flight, self._queued, self._unacked):
+            for assignment in table.values():
+                if assignment.shard_id == shard_id:
+                    assignments.append(ActiveAssignment(assignment.run, assignment.has_started, assignment.report))
+        return assignments
+
+    def answer_recovery_query(
+        self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
+    ) -> None:
+        """Send the assignments from a shard to the node that is taking it over, and fence the shard.
+
+        Later assignments from a fenced shard are rejected. `successor` and `has_replica` are sent as the fields `into`
+        and `has_replica` of `ActiveAssignments`.
+        """
+        assignments = self.list_for_shard(shard_id)
+        self._fenced[shard_id] = to
+        if len(self._fenced) > FENCED_MAX_COUNT:
+            del self._fenced[next(iter(self._fenced))]
+        for first in range(0, max(1, len(assignments)), ASSIGNMENTS_PER_MESSAGE):
+            part = assignments[first : first + ASSIGNMENTS_PER_MESSAGE]
+            size = 100 + sum(
+                200 + len(assignment.run.params) + len(assignment.run.checkpoint) + assignment.run.header.carried_bytes
+                for assignment in part
+            )
+            self._outbox.send_reliable(
+                to,
+                ActiveAssignments(
+                    ref, part, successor, first + ASSIGNMENTS_PER_MESSAGE < len(assignments), has_replica
+                ),
+                size,
+            )
+
+    def unfence(self, shard_id: ShardId, requester: Incarnation) -> None:
+        """Accept assignments from a shard again, because `requester` has cancelled its takeover."""
+        fenced_by = self._fenced.get(shard_id)
+        if fenced_by is not None and fenced_by.node == requester.node:
+            del self._fenced[shard_id]
+        if requester == shard_id.primary:  # the primary ignored reports while it was unsure of its role
+            finished = [
+                assignment.report
+                for assignment in self._unacked.values()
+                if assignment.shard_id == shard_id and assignment.report is not None
+            ]
+            if finished:
+                self._reports[shard_id] = finished
+
+    def handle_shard_moved(self, message: ShardMoved) -> None:
+        """Move the assignments of a shard to its new primary, and send the unacknowledged reports there."""
+        source = message.shard_id
+        destination = self.moves.record(source, message.into, is_partial=message.more)
+        for table in (self._in_flight, self._queued):
+            for assignment in table.values():
+                if assignment.shard_id == source:
+                    self._decrease_count(assignment)
+                    assignment.shard_id = destination
+                    self.flow_control.add_count(destination.primary, 1)
+                    assignment.is_orphaned = False
+        self._started.pop(source, None)
+        self._progress.pop(source, None)
+        self._reports.pop(source, None)
+        is_local = destination.primary == self._member_list.local.incarnation
+        if is_local:
+            self._newly_local.add(destination)
+        for assignment in self._unacked.values():
+            if assignment.shard_id == source:
+                assignment.shard_id = destination
+                if assignment.report is not None and not is_local:
+                    self._reports.setdefault(destination, []).append(assignment.report)
+
+    def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
+        """Remove and return the unacknowledged reports for the shards that have just become local.
+
+        If such a shard is already being handed off again, its reports stay here and follow it to the next primary.
+        """
+        shard_ids, self._newly_local = (
+            {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
+            set(),
+        )
+        reports: dict[ShardId, list[RunReport]] = {}
+        for job, assignment in list(self._unacked.items()) if shard_ids else ():
+            if assignment.shard_id is not None and assignment.shard_id in shard_ids and assignment.report is not None:
+                del self._unacked[job]
+                reports.setdefault(assignment.shard_id, []).append(assignment.report)
+        return reports
+
+    def forget_primary(self, primary: Incarnation, new: Incarnation | None) -> None:
+        """Remove the window and the fences of a member that is gone. Its assignments wait for the next primary.
+
+        Args:
+            new: The new incarnation of the member if it has rejoined, or None if it was declared dead or has left.
+        """
+        if new is None:
+            for assignment in self._in_flight.values():
+                assignment.is_orphaned = assignment.is_orphaned or (
+                    assignment.shard_id is not None and assignment.shard_id.primary == primary
+                )
+        self.flow_control.forget(primary)
+        for shard_id, requester in list(self._fenced.items()):
+            if requester == primary and shard_id.primary in self._member_list:
+                del self._fenced[shard_id]
+
+    def reset_after_rejoin(self, old: Incarnation) -> None:
+        """Resynchronize with the primaries after this node has rejoined with a new incarnation.
+
+        Some primaries have declared this node dead and reassigned its jobs, and others have not. Started runs continue
+        and are announced again, until their primary replies `RunsObsolete`. Finished runs are reported again. Runs that
+        have not started are dropped, because they may have been assigned to another worker.
+        """
+        self._reports.clear()
+        self._started.clear()
+        self._progress.clear()
+        self._fenced.clear()  # a node that is taking over a shard will not send the outcome to the new incarnation
+        returned: dict[ShardId, list[JobId]] = {}
+        for table in (self._in_flight, self._queued):
+            for job, assignment in list(table.items()):
+                shard_id = assignment.shard_id
+                if shard_id is None or shard_id.primary.node == old.node:
+                    continue
+                if assignment.has_started and not assignment.is_orphaned:
+                    self._started.setdefault(shard_id, []).append(job)
+                    continue
+                returned.setdefault(shard_id, []).append(job)
+                if table is self._queued:
+                    del table[job]
+                    self._decrease_count(assignment)
+                else:
+                    self._abandon(assignment)
+        for shard_id, jobs in returned.items():
+            self._outbox.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
+        for assignment in self._unacked.values():
+            if (
+                assignment.shard_id is not None
+                and assignment.report is not None
+                and assignment.shard_id.primary.node != old.node
+            ):
+                self._reports.setdefault(assignment.shard_id, []).append(assignment.report)
+        self._rejected.clear()
+        self.flow_control.reset_after_rejoin()
+
+    def close(self) -> None:
+        """Stop accepting jobs and offering slots, because this node is leaving."""
+        self.is_closed = True
+        self.flow_control.cancel_offers()
+
+    def interrupt_all(self) -> None:
+        """Stop every run so that its job can continue on another node, and start no more."""
+        self.close()
+        unstarted = [*self._queued.values(), *[self._in_flight.pop(job) for job in self.start_gate.drop_all()]]
+        for assignment in unstarted:  # the primary requeues these when this node has left
+            self._decrease_count(assignment)
+        self._queued.clear()
+        for job in self._in_flight:
+            self._outbox.stop(job, requeue=True)
+
+    @property
+    def has_stoppable_runs(self) -> bool:
+        """Whether the executor still holds a run that it can interrupt."""
+        return not all(assignment.is_unstoppable for assignment in self._in_flight.values())
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether this node has an assignment, or a report that a current member has yet to acknowledge."""
+        return bool(self._in_flight or self._queued) or any(
+            assignment.shard_id is not None and assignment.shard_id.primary in self._member_list
+            for assignment in self._unacked.values()
+        )
+
+    def check(self) -> None:
+        """Check the invariants of the assignments.
+
+        Raises:
+            Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
+        """
+        flow = self.flow_control
+        pending = (
+            self._started,
+            self._progress,
+            self._reports,
+            self._queued,
+            self._newly_local,
+            flow.waiting,
+            flow.throttled,
+        )
+        if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):
+            raise Bug(f"assignments have pending work that is not flagged: {pending}")
+        counts: dict[Incarnation, int] = {}
+        for table in (self._in_flight, self._queued):
+            for assignment in table.values():
+                if assignment.shard_id is not None:
+                    counts[assignment.shard_id.primary] = counts.get(assignment.shard_id.primary, 0) + 1
+        if counts != flow_control.counts:
+            raise Bug(f"assignment counts are {flow_control.counts}, expected {counts}")

@@ -1,0 +1,181 @@
+"""Scheduling of cron tasks. Each cron time runs at most once, even if the owner changes.
+
+The number of an occurrence is its cron time in milliseconds since the epoch, so every owner derives the same job id for
+it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms` is recomputed from that when
+the definition, the wall clock or the owner changes.
+
+- If occurrences were missed because no node was running, only the latest one runs, and only within `max_late_ms`.
+- Occurrences that become due while the previous one is running are skipped, with an event. With scope "all", only the
+  members that are still busy skip it.
+- A changed expression applies from now on. Earlier times that match it do not run.
+
+A member without cron support sees such a schedule as inactive, and keeps it unchanged for a later owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from ..jobs.shard import Shard
+from ..schema.effects import Outbox
+from ..schema.entries import Entry, ScheduleAdvanced, ScheduleSet
+from ..schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from ..schema.ids import NO_JOB, JobId, occurrence_id
+from ..schema.records import ScheduleState
+from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
+from ..schema.timestamps import time_until
+from ..schema.values import TaskSpec
+from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
+
+
+class CronScheduler:
+    """The component that computes and creates the occurrences of cron tasks while this node is the owner.
+
+    Args:
+        schedules: Returns the schedules by task name.
+        append: Appends an entry to the log of the delayed shard.
+        shard: Returns the delayed shard.
+        last_occurrences: The highest occurrence number that this node has seen for each task.
+        skipped: The list that receives the job ids of upcoming occurrences that will not run.
+    """
+
+    def __init__(
+        self,
+        schedules: Callable[[], Mapping[str, ScheduleState]],
+        append: Callable[[Entry], None],
+        shard: Callable[[], Shard],
+        outbox: Outbox,
+        last_occurrences: Mapping[str, int],
+        skipped: list[JobId],
+        next_cron_time: NextCronTime,
+    ) -> None:
+        self._schedules = schedules
+        self._append = append
+        self._shard = shard
+        self._outbox = outbox
+        self._last_occurrences = last_occurrences
+        self._skipped = skipped
+        self._calendar = Calendar(next_cron_time)
+
+    @property
+    def wall_offset_ms(self) -> int:
+        """Wall clock minus engine clock, in milliseconds."""
+        return self._calendar.wall_offset_ms
+
+    @wall_offset_ms.setter
+    def wall_offset_ms(self, wall_offset_ms: int) -> None:
+        self._calendar.wall_offset_ms = wall_offset_ms
+
+    def next_time(self, spec: TaskSpec, schedule: ScheduleState) -> int:
+        """Return the cron time of the next occurrence, or 0 if there is none or this node cannot compute it."""
+        return self._calendar.next_time(spec, schedule.number) or 0
+
+    # --- schedules ----------------------------------------------------------------------------------------------------
+
+    def refresh(self, spec: TaskSpec, now_ms: int, *, always_emit: bool = False) -> None:
+        """Recompute the schedule of a task after its definition, the wall clock or the owner may have changed.
+
+        Args:
+            always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.
+        """
+        schedule = self._schedules().get(spec.name)
+        is_new = schedule is None or not schedule.is_cron or schedule.cron not in ("", spec.cron)
+        if schedule is not None and schedule.running != NO_JOB:
+            if is_new:  # keep the number of the running occurrence; the next one is computed when it finishes
+                self._append(
+                    ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, schedule.number, schedule.due_at_ms, spec.cron)
+                )
+            return
+        self.schedule_after(
+            spec, self._done_until_ms(spec, self._calendar.wall_ms(now_ms) if is_new else 0, now_ms), now_ms
+        )
+        if always_emit or is_new:
+            self._emit_scheduled(spec, now_ms)
+
+    def _done_until_ms(self, spec: TaskSpec, minimum_ms: int, now_ms: int) -> int:
+        """Return the wall-clock time up to which all occurrences of a task have run or are skipped.
+
+        The result is at least `minimum_ms`, unless the wall clock was set back by more than `CLOCK_ROLLBACK_MAX_MS`.
+        """
+        wall_now_ms, schedule = self._calendar.wall_ms(now_ms), self._schedules().get(spec.name)
+        known = self._last_occurrences.get(spec.name, 0) if schedule is None else schedule.number
+        if not scheduled_at_ms(known):  # there was no occurrence, or the task had a fixed period before
+            return minimum_ms or wall_now_ms
+        return wall_now_ms if known > wall_now_ms + CLOCK_ROLLBACK_MAX_MS else max(minimum_ms, known)
+
+    def schedule_after(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> None:
+        """Schedule the next occurrence for the first cron time after `done_until_ms`."""
+        schedule, time_ms = self._schedules().get(spec.name), self._calendar.next_time(spec, done_until_ms)
+        due_at_ms = now_ms if time_ms is None else self._calendar.due_at_ms(spec, time_ms)
+        if (
+            schedule is None
+            or schedule.stopped
+            or (schedule.number, schedule.due_at_ms, schedule.cron) != (done_until_ms, due_at_ms, spec.cron)
+        ):
+            is_new = schedule is None or (schedule.is_new and schedule.number == done_until_ms)
+            self._append(ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, done_until_ms, due_at_ms, spec.cron, is_new))
+
+    def _emit_scheduled(self, spec: TaskSpec, now_ms: int) -> None:
+        schedule = self._schedules()[spec.name]
+        time_ms = self._calendar.next_time(spec, schedule.number)
+        if time_ms is None:
+            reason = self._calendar.errors.get(spec.name, "the cron expression matches no future time")
+            self._outbox.emit(TaskUnscheduled(spec.name, reason))
+        else:
+            self._outbox.emit(TaskScheduled(spec.name, time_until(now_ms, schedule.due_at_ms), spec.cron, time_ms))
+
+    def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId:
+        """Restart a stopped schedule at the first cron time after `delay_ms`, and return that occurrence's job id."""
+        schedule = self._schedules().get(spec.name)
+        done_until_ms = self._done_until_ms(spec, self._calendar.wall_ms(now_ms) + delay_ms, now_ms)
+        self.schedule_after(
+            spec, done_until_ms if schedule is None or schedule.running == NO_JOB else schedule.number, now_ms
+        )
+        self._emit_scheduled(spec, now_ms)
+        return occurrence_id(spec.name, self._calendar.next_time(spec, done_until_ms) or done_until_ms)
+
+    # --- occurrences --------------------------------------------------------------------------------------------------
+
+    def advance(self, spec: TaskSpec, now_ms: int) -> None:
+        """Create the latest due occurrence of a task, or skip it if it is too late or already exists."""
+        calendar, schedule, shard = self._calendar, self._schedules()[spec.name], self._shard()
+        latest = calendar.latest_due(spec, schedule.number, now_ms)
+        if latest is None:  # the wall clock was set back
+            self.schedule_after(spec, schedule.number, now_ms)
+            return
+        job = occurrence_id(spec.name, latest)
+        late_ms = calendar.wall_ms(now_ms) - calendar.due_wall_ms(spec, latest)
+        if spec.max_late_ms and late_ms > spec.max_late_ms:
+            self._skip(spec, schedule, latest, f"the run is {late_ms} ms late and max_late is {spec.max_late_ms} ms")
+            self.schedule_after(spec, latest, now_ms)
+        elif job in shard or shard.is_gone(job):  # already created while a clock was ahead
+            self.schedule_after(spec, latest, now_ms)
+        else:
+            first = self.next_time(spec, schedule)
+            if first != latest:
+                self._skipped.append(occurrence_id(spec.name, first))
+            next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None
+            due_at_ms = 0 if next_time_ms is None else calendar.due_at_ms(spec, next_time_ms)
+            self._append(ScheduleAdvanced(spec.header(), job, latest, now_ms, due_at_ms))
+
+    def handle_occurrence_finished(self, spec: TaskSpec, number: int, now_ms: int) -> None:
+        """Skip the cron times that passed while occurrence `number` was running, and schedule the next one."""
+        schedule = self._schedules().get(spec.name)
+        if schedule is None or not schedule.is_waiting or schedule.number != number or spec.scope == "all":
+            return
+        self.skip_due(spec, now_ms, "the previous run was still running")
+
+    def skip_due(self, spec: TaskSpec, now_ms: int, reason: str = "the task was paused") -> None:
+        """Skip all occurrences that are due now, and schedule the next one."""
+        done_until_ms = self._done_until_ms(spec, 0, now_ms)
+        latest = self._calendar.latest_due(spec, done_until_ms, now_ms)
+        if latest is not None:
+            self._skip(spec, self._schedules()[spec.name], latest, reason)
+        self.schedule_after(spec, latest or done_until_ms, now_ms)
+
+    def _skip(self, spec: TaskSpec, schedule: ScheduleState, latest: int, reason: str) -> None:
+        """Report that the occurrences up to and including the cron time `latest` will not run."""
+        self._skipped.extend(
+            {occurrence_id(spec.name, time_ms) for time_ms in (self.next_time(spec, schedule), latest)}
+        )
+        self._outbox.emit(OccurrenceSkipped(spec.name, latest, reason))

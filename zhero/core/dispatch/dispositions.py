@@ -1,0 +1,184 @@
+"""Conversion of worker reports into log entries.
+
+The worker chooses the *disposition* of a finished run (done, retry, snooze, dead letter or cancelled), so the primary
+needs no task definition. A report counts only if the job is assigned to that worker with that attempt number. A very
+short run may be reported as finished without being reported as started. A remote worker keeps its report until the
+primary has committed it and sent `ReportsAcked`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from ..limits import DURATION_MAX_MS
+from ..membership.member_list import MemberList
+from ..replication.log import ShardLog
+from ..schema.effects import Outbox
+from ..schema.entries import DeadLettered, Done, Entry, Orphaned, RetryAt, Unassigned
+from ..schema.events import JobRetried, JobStarted, ReportIgnored
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
+from ..schema.messages import ReportsAcked
+from ..schema.records import JobRecord
+from ..schema.timestamps import deadline_after
+from ..schema.values import Disposition, JobState, Outcome, RunReport, Status
+from ..schema.workflows import FAR_FUTURE_MS
+from .occurrences import drop_superseded, is_superseded
+from .waiters import Waiters
+
+_CANCELLED = Outcome(Status.CANCELLED)
+
+
+class Dispositions:
+    """The component that applies worker reports to the jobs of which this node is the primary."""
+
+    def __init__(self, member_list: MemberList, waiters: Waiters, outbox: Outbox) -> None:
+        self._member_list = member_list
+        self._waiters = waiters
+        self._outbox = outbox
+
+    def handle_started(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+        """Mark those of `jobs` that are assigned to `worker` as running."""
+        started: list[JobRecord] = []
+        for job in jobs:
+            assigned = log.shard.record(job)
+            if assigned is None or assigned.worker != worker:
+                continue
+            record = log.shard.mark_started(job, now_ms)
+            if record is not None:
+                started.append(record)
+        self._count_started(started)
+
+    def _count_started(self, records: list[JobRecord]) -> None:
+        for record in records:
+            header = record.header
+            self._waiters.by_task[header.task]["started"] += 1
+            if self._outbox.listening:
+                self._outbox.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
+
+    def handle_reports(self, log: ShardLog, worker: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
+        """Append the entries for runs that have finished on `worker`, and acknowledge the reports once committed."""
+        shard = log.shard
+        # listeners need a start event for each job, so skip the fast path
+        in_flight_batches = {} if self._outbox.listening else shard.in_flight_batches
+        done: dict[JobId, Outcome] = {}
+        uncounted: list[JobRecord] = []
+        by_task, succeeded = self._waiters.by_task, Disposition.DONE
+        for report in reports:
+            job = report.job
+            in_flight = in_flight_batches.get(job)
+            if (
+                in_flight is not None
+                and report.attempt == 1
+                and report.disposition is succeeded
+                and (in_flight.worker is worker or in_flight.worker == worker)
+                and job not in done
+            ):
+                done[job] = report.outcome
+                by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
+                continue
+            record = shard.record(job)
+            if (
+                record is None
+                or (record.worker is not worker and record.worker != worker)
+                or record.attempt != report.attempt
+                or job in done
+            ):
+                self._outbox.emit(ReportIgnored(job, report.attempt))
+            elif report.disposition is Disposition.DONE and record.header.step is not None:
+                if record.state is JobState.ASSIGNED:
+                    self._count_started([record])
+                # keep the result for later steps
+                log.append(RetryAt(job, report.outcome, now_ms + FAR_FUTURE_MS, uses_retry=False))
+            elif report.disposition is Disposition.DONE:
+                done[job] = report.outcome
+                if record.state is JobState.ASSIGNED:
+                    uncounted.append(record)
+            else:
+                self._apply_disposition(log, record, report, now_ms)
+        if uncounted:
+            self._count_started(uncounted)
+        if done:
+            log.append(Done(list(done), list(done.values()), now_ms))
+        if worker != self._member_list.local.incarnation:
+            ack = ReportsAcked(log.id, [report.job for report in reports])
+            log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
+
+    def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
+        if worker in self._member_list:
+            self._outbox.send_reliable(worker, ack, 60 + 20 * len(ack.jobs))
+
+    def handle_returned(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+        """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
+        returned: list[JobId] = []
+        for job in jobs:
+            record = log.shard.record(job)
+            if record is None or record.worker != worker or record.state is not JobState.ASSIGNED:
+                continue
+            if record.cancel_requested:
+                log.append(Done([job], [_CANCELLED], now_ms))
+            else:
+                returned.append(job)
+        if returned:
+            log.append(Unassigned(returned[::-1]))  # in reverse, because each job goes to the front of the queue
+        drop_superseded(log, returned)
+
+    def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
+        """Apply the reports and returned jobs that were buffered while the shard was frozen."""
+        buffered, log.buffered_reports = log.buffered_reports, {}
+        returned: dict[Incarnation, list[JobId]] = {}
+        for job, (worker, report) in buffered.items():
+            if report is None:
+                returned.setdefault(worker, []).append(job)
+            else:
+                self.handle_reports(log, worker, [report], now_ms)
+        for worker, jobs in returned.items():
+            self.handle_returned(log, worker, jobs, now_ms)
+
+    def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+        """Handle assigned jobs that `worker` does not have, because they were lost in a change of primary.
+
+        The jobs are requeued, unless they were cancelled, may run at most once, or are superseded occurrences.
+        """
+        requeued: list[JobId] = []
+        for job in jobs:
+            record = log.shard.record(job)
+            if record is None or record.worker != worker:
+                continue
+            if record.cancel_requested or record.header.once or is_superseded(log.shard, job):
+                status = Status.CANCELLED if record.cancel_requested else Status.LOST
+                log.append(Done([job], [Outcome(status)], now_ms))
+            else:
+                requeued.append(job)
+        if requeued:
+            log.append(Orphaned(requeued, []))
+
+    def _apply_disposition(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
+        job, disposition, outcome = record.job, report.disposition, report.outcome
+        runs_again = disposition in (Disposition.RETRY, Disposition.SNOOZE)
+        entry: Entry
+        if disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
+            entry = Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms)
+        elif runs_again:
+            delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
+            due_at_ms = deadline_after(now_ms, delay_ms)
+            limiter_states = log.shard.block_limits_until(job, due_at_ms) if report.pauses_limits else []
+            entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
+            self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
+            if self._outbox.listening or disposition is Disposition.RETRY:
+                self._outbox.emit(
+                    JobRetried(
+                        job,
+                        record.header.task,
+                        record.header.announce,
+                        record.attempt,
+                        delay_ms,
+                        disposition is Disposition.SNOOZE,
+                        outcome.failure,
+                        record.header.key,
+                    )
+                )
+        else:
+            entry = DeadLettered(job, outcome, now_ms)
+        log.append(entry)

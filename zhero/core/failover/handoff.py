@@ -1,0 +1,504 @@
+"""Handoff: a live primary (the source) moves its shard to another member (the successor).
+
+A handoff happens when a node leaves, or when two nodes meet again after a network partition. The source freezes the
+shard and sends it in chunks; a successor that already has a complete replica needs no chunks. The successor merges the
+whole shard or nothing (see `reconcile.py`), and broadcasts where the shard has moved. The source keeps the shard and
+its replicas until the successor confirms that the merge is replicated. So if either node dies, the other has all jobs.
+
+If a large delayed shard goes to a node that has none, that node builds it separately, one chunk per loop iteration. It
+starts serving the shard only when it is complete, and can discard it until then.
+
+During a partition, two nodes can both import the shard of a third: a *duplicate import*. Each import is announced to
+all members, including those that arrive later, so at least one of the two notices. The lower incarnation then hands off
+its whole shard to the other and starts a new one. The merge compares job by job, so the origin of each job does not
+need to be tracked.
+
+A node has at most two outgoing handoffs, and remembers at most `DUPLICATES_MAX_COUNT` duplicate imports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import field
+from itertools import chain
+
+from ..dispatch.assignments import Assignments
+from ..jobs.shard import Shard
+from ..jobs.snapshot import export_all, export_schedules
+from ..lazy_dataclass import dataclass
+from ..membership.member_list import MemberList
+from ..replication.backup import Replicas
+from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
+from ..schema.effects import Outbox
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
+from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
+from ..schema.records import Chunk, JobRecord
+from ..schema.timestamps import earliest
+from ..schema.validation import is_valid_chunk, misbehavior_event
+from .in_doubt import finish_in_doubt_as_lost
+from .reconcile import merge
+from .returns import send_shard
+from .takeover import Takeover
+
+DUPLICATES_MAX_COUNT = 1_000
+WORKER_WAIT_MS = 1_000
+"""Time to wait for an unknown worker to become a member, if an incoming shard has jobs assigned to it."""
+ANNOUNCED_MAX_COUNT = 100
+"""Number of recent imports that are announced to a new member."""
+
+
+@dataclass(slots=True)
+class _OutgoingHandoff:
+    """A shard that this node is handing off. `on_done` receives the successor's shard id, or None on failure."""
+
+    log: ShardLog
+    successor: Incarnation
+    on_done: Callable[[ShardId | None, int], None]
+
+
+@dataclass(slots=True)
+class _DuplicateImport:
+    """A shard that was imported both into the local shard and into `other_shard`.
+
+    Attributes:
+        last_offered_to: The shard to which a handoff was already attempted, so that it is not attempted again.
+    """
+
+    other_shard: ShardId
+    last_offered_to: ShardId | None = None
+
+
+@dataclass(slots=True)
+class _IncomingHandoff:
+    """A shard that another primary is handing off to this node.
+
+    Attributes:
+        chunks: The chunks received so far.
+        replica: A complete local replica that is used instead of chunks.
+        clock_offset_ms: Local clock minus the source's clock.
+        log: The new delayed shard, if it is being built gradually.
+        remaining_chunks: The chunks that are not yet merged into `log`.
+        next_at_ms: When to merge the next chunk into `log`.
+    """
+
+    chunks: list[Chunk] = field(default_factory=list[Chunk])
+    replica: Shard | None = None
+    clock_offset_ms: int = 0
+    log: ShardLog | None = None
+    remaining_chunks: Iterator[Chunk] = iter(())
+    next_at_ms: int = 0
+
+    def __iter__(self) -> Iterator[Chunk]:
+        """Yield the shard as chunks, with timestamps on the local clock."""
+        if self.replica is None:
+            return iter(self.chunks)
+        return (
+            chunk.shifted(self.clock_offset_ms)
+            for chunk in chain(export_all(self.replica), (export_schedules(self.replica),))
+        )
+
+    def __len__(self) -> int:
+        """Return the number of unfinished jobs."""
+        return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica)
+
+    def records(self) -> Iterator[JobRecord]:
+        """Yield the job records. Jobs that are still stored in packed form have none."""
+        if self.replica is not None:
+            return iter(self.replica.records.values())
+        return (record for chunk in self.chunks for record in chunk.records)
+
+    def contains_job(self, job: JobId) -> bool:
+        """Return whether the shard has the job or a record that it finished."""
+        if self.replica is not None:
+            return job in self.replica or job in self.replica.results
+        return any(chunk.mentions(job) for chunk in self.chunks)
+
+
+class Handoffs:
+    """Hands off local shards, and accepts the shards of other primaries.
+
+    Args:
+        choose_target: Returns the local shard into which an incoming shard is merged, or None to refuse it.
+        prepare_shard: Creates a delayed shard with the given term, without making this node the owner.
+        before_freeze: Called with each shard just before it is frozen for a handoff.
+        on_handed_off: Called with each shard that a successor has accepted.
+        on_failed: Called with each shard whose handoff failed and that this node serves again.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        assignments: Assignments,
+        replication: Replicator,
+        replicas: Replicas,
+        takeover: Takeover,
+        outbox: Outbox,
+        choose_target: Callable[[ShardId, ShardLog | None], ShardLog | None],
+        prepare_shard: Callable[[int], ShardLog],
+        before_freeze: Callable[[ShardLog, int], None],
+        on_handed_off: Callable[[ShardLog, int], None],
+        on_failed: Callable[[ShardLog, int], None],
+    ) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._assignments = assignments
+        self._replication = replication
+        self._replicas = replicas
+        self._takeover = takeover
+        self._outbox = outbox
+        self._choose_target = choose_target
+        self._prepare_shard = prepare_shard
+        self._before_freeze = before_freeze
+        self._on_handed_off = on_handed_off
+        self._on_failed = on_failed
+        self._outgoing: dict[ShardId, _OutgoingHandoff] = {}
+        self._incoming: dict[ShardId, _IncomingHandoff] = {}
+        self._complete: list[tuple[Incarnation, ShardId, int]] = []  # source, shard, and arrival time of the last chunk
+        self._check_at_ms: int | None = None
+        self._duplicates: dict[ShardId, _DuplicateImport] = {}
+        self.is_closed = False  # this node is leaving and refuses handoffs
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no handoff is in progress and no duplicate import is unresolved."""
+        return not (self._outgoing or self._incoming or self._complete or self._duplicates)
+
+    @property
+    def has_outgoing(self) -> bool:
+        return bool(self._outgoing)
+
+    def is_handing_off(self, shard_id: ShardId) -> bool:
+        """Return whether the local shard is being handed off."""
+        return shard_id in self._outgoing
+
+    @property
+    def receiving(self) -> Collection[ShardId]:
+        """The ids of the shards that are being handed off to this node."""
+        return self._incoming.keys()
+
+    def contains_job(self, job: JobId) -> bool:
+        """Return whether the job is in a shard that is moving, so that a caller should ask about it again later."""
+        incoming = self._incoming.values()
+        frozen = (log.shard for log in self._shards if log.is_frozen)
+        return (
+            any(job in source for source in frozen)
+            or any(source.contains_job(job) for source in incoming)
+            or self._takeover.contains_job(job)
+        )
+
+    # --- source -------------------------------------------------------------------------------------------------------
+
+    def hand_off(
+        self, log: ShardLog, successor: Incarnation, on_done: Callable[[ShardId | None, int], None], now_ms: int
+    ) -> None:
+        """Freeze a shard and send it to the successor. See `_OutgoingHandoff` for `on_done`."""
+        self._takeover.finish_imports(now_ms)
+        self._before_freeze(log, now_ms)
+        log.is_frozen = True
+        self._outgoing[log.id] = _OutgoingHandoff(log, successor, on_done)
+        if successor not in self._member_list:  # a successor that is not a member would never reply
+            self._fail(log.id, now_ms)
+            return
+        member = self._member_list.get(successor)
+        if member is not None and member.protocol and self._replication.has_full_replica(log, successor):
+            self._replication.flush(log, now_ms)
+            self._outbox.send_reliable(
+                successor, HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last_index)
+            )
+        else:
+            send_shard(self._outbox, successor, log.id, log.shard, now_ms)
+
+    def handle_accepted(self, sender: Incarnation, message: HandoffAccepted, now_ms: int) -> None:
+        handoff = self._outgoing.get(message.shard_id)
+        if handoff is None or handoff.successor != sender:
+            return
+        del self._outgoing[message.shard_id]
+        self._replication.retire(handoff.log)
+        self._assignments.handle_shard_moved(ShardMoved(message.shard_id, message.into))
+        self._on_handed_off(handoff.log, now_ms)
+        handoff.on_done(message.into, now_ms)
+
+    def handle_refused(self, sender: Incarnation, message: HandoffRefused, now_ms: int) -> None:
+        handoff = self._outgoing.get(message.shard_id)
+        if handoff is None or handoff.successor != sender:
+            return
+        if message.lacks_replica:
+            send_shard(self._outbox, sender, message.shard_id, handoff.log.shard, now_ms)
+        else:
+            self._fail(message.shard_id, now_ms)
+
+    def _fail(self, shard_id: ShardId, now_ms: int) -> None:
+        handoff = self._outgoing.pop(shard_id)
+        handoff.log.is_frozen = False
+        into = self._assignments.moves.resolve(shard_id)
+        if (
+            into != shard_id
+            and into.primary in self._member_list
+            and into.primary not in (handoff.successor, self._member_list.local.incarnation)
+        ):
+            self.hand_off(handoff.log, into.primary, handoff.on_done, now_ms)  # the successor has passed its shard on
+            return
+        handoff.on_done(None, now_ms)
+        if not handoff.log.is_frozen:  # otherwise `on_done` has frozen it to verify it again
+            self._assignments.resume_shard(handoff.log.id)
+            self.rename_if_moved(handoff.log)
+            self._on_failed(handoff.log, now_ms)
+
+    def rename_if_moved(self, log: ShardLog) -> None:
+        """Give a shard a new id if other members may believe that it was merged into a shard that is now gone."""
+        old_id = log.id
+        into = self._assignments.moves.resolve(old_id)
+        if into == old_id:
+            return
+        self._replication.restart(log)
+        log.term = (max(log.term, into.term) if log.name == "delayed" else log.term) + 1
+        moved = ShardMoved(old_id, log.id)
+        for member in self._member_list.others:
+            self._outbox.send_reliable(member.incarnation, moved)
+        self._assignments.handle_shard_moved(moved)
+
+    # --- successor ----------------------------------------------------------------------------------------------------
+
+    def handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
+        if message.shard_id.primary.node != sender.node:
+            return
+        if not is_valid_chunk(message.chunk):
+            raise ValueError("the handoff chunk is invalid")
+        # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
+        clock_offset_ms = now_ms - message.at_ms
+        heartbeat_offset_ms = self._member_list.clock_offset_ms(sender)
+        if heartbeat_offset_ms is not None:
+            clock_offset_ms = min(clock_offset_ms, heartbeat_offset_ms)
+        if message.replica_index:
+            replica = self._replicas.get(message.shard_id)
+            if replica is None or replica.last_index != message.replica_index or not replica.has_all_results:
+                self._outbox.send_reliable(sender, HandoffRefused(message.shard_id, lacks_replica=True))
+                return
+            replica.is_frozen = True  # if the source keeps the shard after all, it sends a new snapshot
+            self._incoming[message.shard_id] = _IncomingHandoff(replica=replica.shard, clock_offset_ms=clock_offset_ms)
+        else:
+            # One offset for all chunks keeps their timestamps in order.
+            incoming = self._incoming.setdefault(message.shard_id, _IncomingHandoff(clock_offset_ms=clock_offset_ms))
+            incoming.chunks.append(message.chunk.shifted(incoming.clock_offset_ms))
+        if message.last:
+            self._complete.append((sender, message.shard_id, now_ms))
+
+    def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
+        """Accept or refuse the handoffs that have arrived completely, and resolve duplicate imports.
+
+        A handoff waits while its target shard is frozen. A node that is leaving refuses all handoffs.
+
+        Args:
+            may_wait: Whether a handoff may also wait for unknown workers, or be built over several loop iterations.
+        """
+        complete, self._complete, self._check_at_ms = self._complete, [], None
+        for sender, shard_id, since_ms in complete:
+            target = self._shards.own if shard_id.name == "own" else self._shards.delayed
+            if target is not None and target.is_frozen and not self.is_closed:
+                if self._must_break_cycle(target, sender):
+                    del self._incoming[shard_id]
+                    self._outbox.send_reliable(sender, HandoffRefused(shard_id))
+                else:
+                    self._complete.append((sender, shard_id, since_ms))
+            elif (
+                may_wait
+                and not self.is_closed
+                and now_ms < since_ms + WORKER_WAIT_MS
+                and self._has_unknown_worker(shard_id)
+            ):
+                self._complete.append((sender, shard_id, since_ms))
+                self._check_at_ms = earliest(self._check_at_ms, since_ms + WORKER_WAIT_MS)
+            elif may_wait and self._build_next_chunk(sender, shard_id, now_ms):
+                self._complete.append((sender, shard_id, since_ms))
+            else:
+                self._accept(sender, shard_id, now_ms)
+        self._resolve_duplicates(now_ms)
+
+    def _has_unknown_worker(self, shard_id: ShardId) -> bool:
+        """Return whether a job is assigned to a worker that is not a member yet, as happens just after a partition."""
+        incoming = self._incoming.get(shard_id)
+        if incoming is None or incoming.log is not None:
+            return False
+        return any(
+            record.worker is not None and self._member_list.current_incarnation(record.worker) is None
+            for record in incoming.records()
+        )
+
+    def _build_next_chunk(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> bool:
+        """Merge the next chunk of a large delayed shard. Return whether this gradual build is still in progress."""
+        incoming = self._incoming.get(shard_id)
+        becomes_owner = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._member_list
+        if incoming is None or self.is_closed or not becomes_owner:
+            return False
+        if incoming.log is None:
+            if len(incoming) <= self._shards.own.shard.limits.at_once_count:
+                return False
+            incoming.log, incoming.remaining_chunks = self._prepare_shard(shard_id.term + 1), iter(incoming)
+        if now_ms >= incoming.next_at_ms:
+            chunk = next(incoming.remaining_chunks, None)
+            if chunk is None or not self._merge(incoming.log, [chunk], sender, shard_id, now_ms):
+                return False
+            incoming.next_at_ms = now_ms + 1
+        self._check_at_ms = earliest(self._check_at_ms, incoming.next_at_ms)
+        return True
+
+    def deadline_ms(self) -> int | None:
+        """Return the time at which a waiting handoff needs attention again, or None."""
+        return self._check_at_ms
+
+    def _must_break_cycle(self, log: ShardLog, sender: Incarnation) -> bool:
+        """Return whether to refuse a handoff because the sources may be waiting for one another in a cycle.
+
+        A cycle of two nodes is visible to both. In a longer cycle of leaving nodes, each sees only its two neighbours.
+        But every cycle has a node that receives from a lower incarnation, and that node refuses.
+        """
+        handoff = self._outgoing.get(log.id)
+        if handoff is None or self._member_list.local.incarnation <= sender:
+            return False
+        neighbours = self._member_list.get(sender), self._member_list.get(handoff.successor)
+        return handoff.successor == sender or all(member is not None and member.is_leaving for member in neighbours)
+
+    def _accept(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> None:
+        incoming = self._incoming.pop(shard_id, None)
+        if incoming is None or sender not in self._member_list:
+            return
+        target = None if self.is_closed else self._choose_target(shard_id, incoming.log)
+        if target is None:
+            self._outbox.send_reliable(sender, HandoffRefused(shard_id))
+            return
+        self._takeover.drop(shard_id, now_ms)
+        self._takeover.finish_imports(now_ms)
+        if not self._merge(
+            target, incoming.remaining_chunks if target is incoming.log else incoming, sender, shard_id, now_ms
+        ):
+            return
+        finish_in_doubt_as_lost(target, sender.node, now_ms)
+        into = target.id
+        for member in self._member_list.others:
+            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))
+        self._takeover.requeue_orphans(target, now_ms)
+        self._assignments.handle_shard_moved(ShardMoved(shard_id, into))
+        staying_count = sum(
+            not member.is_leaving for member in self._member_list.peers
+        )  # the source may be the only other member
+        replica_count = min(target.shard.limits.backups, staying_count)
+        target.when_committed(replica_count, lambda: self._confirm(sender, shard_id, into))
+
+    def _merge(
+        self, target: ShardLog, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
+    ) -> bool:
+        """Merge chunks into the target, and return whether that succeeded. If not, the source keeps its whole shard."""
+        try:
+            for chunk in chunks:
+                merge(target, chunk, shard_id, now_ms)
+        except Exception as error:
+            self._incoming.pop(shard_id, None)
+            self._outbox.emit(misbehavior_event(sender, HandoffChunk(shard_id, Chunk(), True), error))
+            self._outbox.send_reliable(sender, HandoffRefused(shard_id))
+            return False
+        return True
+
+    def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
+        if sender in self._member_list:
+            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))
+
+    # --- duplicate imports --------------------------------------------------------------------------------------------
+
+    def announce_imports(self, to: Incarnation) -> None:
+        """Announce to a new member which shards this node has imported, and where its own earlier shards went.
+
+        The member may come from the other side of a partition or from a restart. It may also still follow an owner
+        whose delayed shard was merged into this node's.
+        """
+        own, latest = self._shards.own, self._assignments.moves.resolve
+        moved_shards = [moved_id for moved_id in self._assignments.moves.destinations if moved_id.name == "own"]
+        imported = [
+            moved_id
+            for moved_id in moved_shards
+            if moved_id.primary.node == own.primary.node or (latest(moved_id) == own.id and not own.is_frozen)
+        ]
+        imported = [moved_id for moved_id in imported if moved_id not in self._assignments.moves.partial]
+        local = self._member_list.local.incarnation
+        delayed_ids = [
+            moved_id
+            for moved_id, into in self._assignments.moves.destinations.items()
+            if moved_id.name == "delayed" and into.primary == local
+        ]
+        delayed_log = self._shards.delayed
+        if delayed_log is not None and delayed_log.is_frozen:
+            delayed_ids = []  # the shard's future id is not known yet
+        for shard_id in (*imported[-ANNOUNCED_MAX_COUNT:], *delayed_ids[-ANNOUNCED_MAX_COUNT:]):
+            self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
+
+    def detect_duplicate(self, sender: Incarnation, message: ShardMoved) -> bool:
+        """Return whether a shard that moved elsewhere was also imported here, and if so start to resolve that.
+
+        The caller must leave the assignments of such a shard unchanged for now.
+        """
+        shard_id, into, own = message.shard_id, message.into, self._shards.own.id
+        latest = self._assignments.moves.resolve(shard_id)
+        awaits_takeover = latest.name == "own" and latest != shard_id and self._takeover.awaits_takeover(latest)
+        if (
+            shard_id in (own, into)
+            or not (awaits_takeover or latest == own)
+            or self._assignments.moves.resolve(into) == own
+        ):
+            return False
+        if not awaits_takeover and self._member_list.local.incarnation > into.primary:
+            self._outbox.send_reliable(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
+        elif shard_id not in self._duplicates:
+            self._duplicates[shard_id] = _DuplicateImport(into)
+            if len(self._duplicates) > DUPLICATES_MAX_COUNT:
+                del self._duplicates[next(iter(self._duplicates))]
+        return True
+
+    def _resolve_duplicates(self, now_ms: int) -> None:
+        """Hand off the local shard to a higher incarnation that has imported one of the same shards."""
+        for shard_id, duplicate in list(self._duplicates.items()):
+            own, into, latest = (
+                self._shards.own,
+                self._assignments.moves.resolve(duplicate.other_shard),
+                self._assignments.moves.resolve(shard_id),
+            )
+            if self._takeover.awaits_takeover(latest):
+                continue  # it is part of a shard that this node is about to import
+            if latest != own.id or into == own.id:
+                del self._duplicates[shard_id]
+            elif into.primary in self._member_list and self._member_list.local.incarnation > into.primary:
+                self._outbox.send_reliable(into.primary, ShardMoved(shard_id, own.id))
+                del self._duplicates[shard_id]
+            elif (
+                into != duplicate.last_offered_to
+                and into.primary in self._member_list
+                and not own.is_frozen
+                and not self.is_closed
+            ):
+                duplicate.last_offered_to = into
+                self.hand_off(own, into.primary, lambda into, at_ms: None, now_ms)
+
+    # --- membership changes -------------------------------------------------------------------------------------------
+
+    def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
+        """Fail or redirect the handoffs to a departed member, and drop the handoffs from it."""
+        current = self._member_list.current_incarnation(incarnation)
+        for shard_id, handoff in list(self._outgoing.items()):
+            if handoff.successor == incarnation and current is not None:
+                # the process has rejoined and may already have the shard, so send it there again
+                del self._outgoing[shard_id]
+                self.hand_off(handoff.log, current, handoff.on_done, now_ms)
+            elif handoff.successor == incarnation:
+                self._fail(shard_id, now_ms)
+        self._complete = [entry for entry in self._complete if entry[0] != incarnation]
+        for shard_id in [entry for entry in self._incoming if entry.primary == incarnation]:
+            del self._incoming[shard_id]
+
+    def reset_after_rejoin(self, now_ms: int) -> None:
+        """Drop all handoffs and unfreeze their shards, because the links have restarted."""
+        self._incoming.clear()
+        self._complete.clear()
+        outgoing, self._outgoing = self._outgoing, {}
+        for handoff in outgoing.values():
+            handoff.log.is_frozen = False

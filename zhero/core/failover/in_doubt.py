@@ -1,0 +1,81 @@
+"""Jobs in doubt: at-most-once jobs that an unreachable primary may or may not have started.
+
+A primary replicates each start first, so after a confirmed crash its backups know which jobs it had started. A primary
+that only became unreachable may still be working on the other side of a network partition. Its waiting at-most-once
+jobs are taken over in the state DOUBTFUL and do not start. An operator can resolve them with `zhero retry` or `zhero
+cancel`.
+
+If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that the
+handoff does not mention finishes as lost. The same happens if the old primary returns and hands off nothing, because it
+gave its shard to another node earlier.
+"""
+
+from __future__ import annotations
+
+from ..jobs.shard import Shard
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
+from ..schema.entries import Done
+from ..schema.ids import JobId, NodeId
+from ..schema.values import JobState, Outcome, Status
+
+HANDOFF_WAIT_MS = 30_000
+"""Time that a returned primary has to hand off its shard before its jobs in doubt finish as lost."""
+CHECK_INTERVAL_MS = 1_000
+_LOST = Outcome(Status.LOST)
+
+
+def jobs_in_doubt(shard: Shard, node: NodeId) -> list[JobId]:
+    """Return the jobs in doubt that the given node may have started."""
+    return [job for job, primary in _former_primaries(shard).items() if primary == node]
+
+
+def finish_in_doubt_as_lost(log: ShardLog, node: NodeId, now_ms: int) -> None:
+    """Finish as lost the jobs that are still in doubt after their old primary has reported all that it knows."""
+    lost = jobs_in_doubt(log.shard, node)
+    if lost:
+        log.append(Done(lost, [_LOST] * len(lost), now_ms))
+
+
+def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
+    if not shard.count(JobState.DOUBTFUL):
+        return {}
+    records = [record for record in shard.records.values() if record.state is JobState.DOUBTFUL]
+    return {record.job: record.target.node for record in records if record.target is not None}
+
+
+class InDoubtJobs:
+    """Finishes jobs in doubt whose old primary has returned but does not report them."""
+
+    def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._returned_at_ms: dict[NodeId, int] = {}
+        self._check_at_ms = 0
+        self.is_idle = True  # no returned primary is being waited for
+
+    def process_pending(self, now_ms: int) -> None:
+        """Check for returned primaries, at most once per `CHECK_INTERVAL_MS`."""
+        logs = [log for log in self._shards if log.shard.count(JobState.DOUBTFUL)]
+        if not logs:
+            self._returned_at_ms.clear()
+            self.is_idle = True
+        elif now_ms < self._check_at_ms:
+            self.is_idle = False
+        else:
+            self._check_at_ms = now_ms + CHECK_INTERVAL_MS
+            self._check_returned_nodes(logs, now_ms)
+            self.is_idle = not self._returned_at_ms
+
+    def _check_returned_nodes(self, logs: list[ShardLog], now_ms: int) -> None:
+        nodes = dict.fromkeys(node for log in logs for node in _former_primaries(log.shard).values())
+        returned = [node for node in nodes if self._member_list.get_by_node(node) is not None]
+        self._returned_at_ms = {node: self._returned_at_ms.get(node, now_ms) for node in returned}
+        for node, since_ms in self._returned_at_ms.items():
+            if now_ms >= since_ms + HANDOFF_WAIT_MS:
+                for log in logs:
+                    if not log.is_frozen:
+                        finish_in_doubt_as_lost(log, node, now_ms)
+
+    def deadline_ms(self) -> int | None:
+        return None if self.is_idle else self._check_at_ms

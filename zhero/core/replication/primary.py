@@ -1,0 +1,521 @@
+"""The primary's side of replication: choosing backups, and sending them snapshots and log entries.
+
+A new backup receives a snapshot and then every entry, in order, over a reliable link. Its replica is *in sync* once the
+last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per loop
+iteration, and so are acks.
+
+The number of replicas that a commit needs falls only when a member dies or leaves. A backup that is slow, almost full
+or leaving is replaced: the primary first adds another backup, and removes the old one when the new one has caught up.
+If a full backup cannot be replaced, the primary accepts no new jobs.
+
+`backup.py` implements the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import blake2b
+
+from ...errors import Bug
+from ..jobs.copy_on_write import Snapshot
+from ..jobs.snapshot import export_results
+from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
+from ..membership.majority import Majority
+from ..membership.member_list import Member, MemberList
+from ..schema.effects import Outbox
+from ..schema.entries import Assigned, Done, Entry, Imported, Put
+from ..schema.events import Degraded
+from ..schema.members import Incarnation
+from ..schema.messages import (
+    NO_REPLICA,
+    AppendEntries,
+    BackupList,
+    DropReplica,
+    ReplicaAck,
+    SnapshotChunk,
+    StartReplica,
+)
+from ..schema.payloads import params_bytes
+from ..schema.records import Chunk
+from ..schema.timestamps import earliest
+from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
+
+DEGRADED_REPORT_MS = 30_000
+"""Time for which jobs must be under-replicated before that is reported.
+
+A rolling deploy may briefly leave one node alone, which needs no warning.
+"""
+SLOW_ACK_MS = 1_000
+"""Time without an expected ack after which the primary adds another backup."""
+SNAPSHOT_CHUNK_FACTOR = 8
+"""Size of a snapshot chunk relative to other chunks. It is larger because new jobs wait during a snapshot."""
+LINK_POLL_MS = 5
+"""Interval at which the primary checks whether the link to a backup can take the next snapshot chunk."""
+
+
+class Replicator:
+    """The component that keeps each of this node's shards replicated on enough backups.
+
+    Args:
+        link_has_capacity: Returns whether the link to a member can take more messages.
+        orphaned_count: Returns the number of jobs without a live primary for which this node is responsible.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        majority: Majority,
+        limits: Limits,
+        outbox: Outbox,
+        link_has_capacity: Callable[[Incarnation], bool],
+        orphaned_count: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._member_list = member_list
+        self._majority = majority
+        self._shards = shards
+        self._limits = limits
+        self._outbox = outbox
+        self._link_has_capacity = link_has_capacity
+        self._orphaned_count = orphaned_count
+        self._reported_degraded = 0
+        self._degraded_since_ms: int | None = None
+        self._chosen_at_ms = 0
+        self.is_closed = False  # if true, this node has left the cluster
+
+    def handle_ack(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
+        """Record how far a backup has replicated a shard, or that it has dropped its replica."""
+        if message.is_leaving and (member := self._member_list.get(sender)) is not None:
+            member.is_leaving = self._outbox.pending_work.cluster = True
+        log = self._shards.get(message.shard_id)
+        backup = None if log is None else log.backups.get(sender)
+        if log is not None and backup is not None and message.last_index == NO_REPLICA:
+            # the backup has dropped its replica, for example while it considered this node dead
+            del log.backups[sender]
+            self._outbox.pending_work.cluster = True
+            self._send_backup_list(log)
+            return
+        if backup is not None:
+            backup.awaits_chunk_ack = False
+        if log is None or backup is None or not backup.acked_index < message.last_index <= log.shard.last_index:
+            return
+        was_in_sync = backup.acked_index >= 0
+        backup.acked_index = message.last_index
+        backup.ack_due_since_ms = 0 if message.last_index == log.shard.last_index else now_ms
+        if not was_in_sync:
+            self._send_backup_list(log)
+
+    def _send_backup_list(self, log: ShardLog) -> None:
+        in_sync = [incarnation for incarnation, state in log.backups.items() if state.acked_index >= 0]
+        for incarnation in in_sync:
+            self._outbox.send_reliable(incarnation, BackupList(log.id, in_sync, log.backups[incarnation].is_spare))
+
+    # --- choosing backups ---------------------------------------------------------------------------------------------
+
+    def process_pending(self, now_ms: int) -> bool:
+        """Choose backups, send snapshots and entries, and release the work that is committed.
+
+        Returns:
+            Whether any work was released.
+        """
+        has_progressed = False
+        self._chosen_at_ms = now_ms
+        if self.is_closed:
+            return False
+        for log in list(self._shards):
+            if log.primary != self._member_list.local.incarnation:
+                continue  # after a restart or a rejoin, this node may no longer be the primary
+            self._choose_backups(log, now_ms)
+            self.flush(log, now_ms)
+            self._send_snapshots(log, now_ms)
+            self._send_results(log)
+            has_progressed = log.release_committed() or has_progressed
+        return has_progressed
+
+    def _choose_backups(self, log: ShardLog, now_ms: int) -> None:
+        log.chosen_replica_counts = set(log.shard.requested_replica_counts)
+        backups = log.backups
+        gone = [incarnation for incarnation in backups if incarnation not in self._member_list]
+        for incarnation in gone:
+            del backups[incarnation]
+        if gone:
+            self._send_backup_list(log)
+        log.peer_count = len(self._member_list.peers)
+        wanted = min(self._wanted_count(log), log.peer_count)
+        leaving = self._backups_where(log, _is_leaving)
+        if leaving:
+            self._replace_leaving(log, now_ms)
+        replaces_full = self._can_replace_full(log, wanted)
+        if len(backups) < wanted or replaces_full or self._has_slow_backup(log, wanted, now_ms):
+            for member in self._candidates(log):
+                # Never add a leaving member to help a slow backup: it would be removed and added again in every loop
+                # iteration (seed 7200238).
+                if len(backups) > wanted or (len(backups) == wanted and (member.is_lagging or member.is_leaving)):
+                    break
+                if member.incarnation not in backups and not (
+                    replaces_full and member.full_percent > SPARE_CAPACITY_PERCENT
+                ):
+                    self._add_backup(log, member.incarnation, now_ms)
+                if len(backups) >= wanted and not replaces_full and not self._has_slow_backup(log, wanted, now_ms):
+                    break
+        if len(backups) > wanted:
+            self._remove_surplus(log, wanted, now_ms)
+        for incarnation in leaving:
+            self._release_leaving(log, incarnation)
+
+    def _wanted_count(self, log: ShardLog) -> int:
+        return max([self._limits.backups, *log.shard.requested_replica_counts])
+
+    def _has_slow_backup(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
+        """Return whether a backup is late with an ack and no extra backup has been added yet."""
+        if not 0 < len(log.backups) <= wanted:
+            return False
+        for backup in log.backups.values():
+            if backup.ack_due_since_ms and now_ms - backup.ack_due_since_ms >= SLOW_ACK_MS:
+                return True
+        return False
+
+    def _backups_where(self, log: ShardLog, predicate: Callable[[Member], bool]) -> list[Incarnation]:
+        """Return the backups of a shard whose member satisfies `predicate`."""
+        found: list[Incarnation] = []
+        for incarnation in log.backups:  # a plain loop, because this runs for every enqueue
+            member = self._member_list.get(incarnation)
+            if member is not None and predicate(member):
+                found.append(incarnation)
+        return found
+
+    def _can_replace_full(self, log: ShardLog, wanted: int) -> bool:
+        """Return whether a backup is full, another member has space, and no extra backup has been added yet."""
+        if not 0 < len(log.backups) <= wanted or not self._backups_where(log, _is_full):
+            return False
+        return any(
+            member.incarnation not in log.backups
+            and member.full_percent <= SPARE_CAPACITY_PERCENT
+            and not member.is_leaving
+            for member in self._candidates(log)
+        )
+
+    def _replace_leaving(self, log: ShardLog, now_ms: int) -> None:
+        """Add backups until the shard has enough of them among the members that are not leaving."""
+        staying = [member for member in self._candidates(log) if not member.is_leaving]
+        missing = min(self._wanted_count(log), len(staying))
+        missing -= sum(member.incarnation in log.backups for member in staying)
+        for member in staying:
+            if missing > 0 and member.incarnation not in log.backups and not member.is_lagging:
+                self._add_backup(log, member.incarnation, now_ms)
+                missing -= 1
+
+    def full_backup_name(self, log: ShardLog) -> str:
+        """Return the name of a backup that is full and cannot be replaced, or an empty string."""
+        full = self._backups_where(log, _is_full)
+        if not full or len(log.backups) > min(self._wanted_count(log), log.peer_count):
+            return ""  # a replacement has already been added
+        return "" if self._can_replace_full(log, len(log.backups)) else self._member_list.name_of(full[0])
+
+    def has_unknown_backup(self, log: ShardLog) -> bool:
+        """Whether a backup has joined so recently that its protocol version is not known yet."""
+        members = [self._member_list.get(incarnation) for incarnation in log.backups]
+        return any(member is not None and member.protocol is None for member in members)
+
+    def supports_all_entries(self, log: ShardLog) -> bool:
+        """Return whether all backups support every entry type. zhero 0.1.0 lacks `Replaced` and `CheckpointSaved`."""
+        members = [self._member_list.get(incarnation) for incarnation in log.backups]
+        return all(member is None or member.protocol for member in members)
+
+    def _remove_surplus(self, log: ShardLog, wanted: int, now_ms: int) -> None:
+        """Remove one surplus backup once the others have caught up. Prefer one that is leaving, full or behind."""
+        backups = log.backups
+        leaving, full = self._backups_where(log, _is_leaving), self._backups_where(log, _is_full)
+        surplus = max(
+            backups,
+            key=lambda member: (
+                member in leaving,
+                member in full,
+                -backups[member].acked_index,
+                backups[member].ack_due_since_ms,
+            ),
+        )
+        up_to_date = sum(
+            1
+            for incarnation, member in backups.items()
+            if incarnation != surplus and member.acked_index == log.last_index
+        )
+        is_spare = self._is_spare(log, surplus) if surplus in leaving else up_to_date >= wanted
+        if is_spare and self._is_reachable(surplus, backups[surplus], now_ms):
+            del backups[surplus]
+            self._outbox.send_reliable(surplus, DropReplica(log.id))
+            self._send_backup_list(log)
+
+    def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
+        """Return whether enough of the backups that are staying have everything that `leaving_member` has."""
+        acked_index = max(0, log.backups[leaving_member].acked_index)
+        staying = [member.incarnation for member in self._member_list.peers if not member.is_leaving]
+        staying_backups = [state for incarnation in staying if (state := log.backups.get(incarnation)) is not None]
+        caught_up = sum(
+            1
+            for state in staying_backups
+            if state.acked_index >= acked_index and state.result_chunks is None and not state.awaits_chunk_ack
+        )
+        return caught_up >= min(self._wanted_count(log), len(staying))
+
+    def _release_leaving(self, log: ShardLog, leaving_member: Incarnation) -> None:
+        """Notify a leaving backup once it is no longer needed. It keeps receiving entries until it has left."""
+        backup = log.backups.get(leaving_member)
+        if backup is not None and not backup.is_spare and self._is_spare(log, leaving_member):
+            backup.is_spare = True
+            self._send_backup_list(log)
+
+    def _is_reachable(self, incarnation: Incarnation, backup: BackupState, now_ms: int) -> bool:
+        """Return whether a backup is merely slow, and not possibly behind a network partition.
+
+        An unreachable backup must not be removed, because it could take over the shard from its replica.
+        """
+        member = self._member_list.get(incarnation)
+        has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < SLOW_ACK_MS
+        return has_heartbeat or self._majority.has_replied_since(incarnation, backup.ack_due_since_ms)
+
+    def _candidates(self, log: ShardLog) -> list[Member]:
+        """Return the peers in order of preference as backups of a shard.
+
+        The delayed shard prefers the oldest members, which are the next owners. A node's own shard prefers other hosts,
+        and then uses rendezvous hashing.
+        """
+        members = self._member_list.peers
+        if log.name == "delayed":
+            return sorted(
+                members,
+                key=lambda member: (
+                    member.is_leaving,
+                    member.full_percent > FULL_PERCENT,
+                    member.is_lagging,
+                    member.join_number,
+                    member.incarnation,
+                ),
+            )
+        node, host = log.shard.primary.node, _host(self._member_list.local)
+
+        def rank(member: Member) -> tuple[bool, bool, bool, bool, bytes]:
+            return (
+                member.is_leaving,
+                member.full_percent > FULL_PERCENT,
+                member.is_lagging,
+                _host(member) == host,
+                blake2b(node + member.incarnation.node, digest_size=8).digest(),
+            )
+
+        return sorted(members, key=rank)
+
+    def _add_backup(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
+        self.flush(log, now_ms)
+        backup = log.backups[to] = BackupState(ack_due_since_ms=now_ms)
+        self._outbox.send_reliable(to, StartReplica(log.id, log.last_index, now_ms))
+        shard, chunk_bytes = log.shard, self._limits.chunk_bytes
+        finished_jobs = shard.results.jobs()
+        # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
+        # them later, between entries.
+        if len(finished_jobs) > self._limits.at_once_count:
+            backup.result_chunks, backup.awaits_chunk_ack = export_results(shard, finished_jobs, chunk_bytes), True
+            finished_jobs = []
+        snapshot = Snapshot(shard, SNAPSHOT_CHUNK_FACTOR * chunk_bytes, finished_jobs)
+        backup.transfer = SnapshotTransfer(snapshot, snapshot.chunks(), now_ms)
+        log.snapshots.append(snapshot)
+
+    def _send_snapshots(self, log: ShardLog, now_ms: int) -> None:
+        """Send the next snapshot chunk to each backup that needs one. A small shard is sent all at once."""
+        for incarnation, backup in list(log.backups.items()):
+            state = backup.transfer
+            if state is not None and state.snapshot.is_invalid:
+                self._add_backup(log, incarnation, now_ms)
+                state = log.backups[incarnation].transfer
+            if state is not None and now_ms >= state.at_ms:
+                self._send_snapshot_chunks(log, incarnation, log.backups[incarnation], state, now_ms)
+        log.snapshots = [state.transfer.snapshot for state in log.backups.values() if state.transfer is not None]
+
+    def _send_snapshot_chunks(
+        self, log: ShardLog, incarnation: Incarnation, backup: BackupState, transfer: SnapshotTransfer, now_ms: int
+    ) -> None:
+        post, chunk_bytes = self._outbox.send_reliable, SNAPSHOT_CHUNK_FACTOR * self._limits.chunk_bytes
+        if not self._link_has_capacity(incarnation):
+            transfer.at_ms = now_ms + LINK_POLL_MS
+            return
+        for chunk in transfer.chunks:
+            post(incarnation, SnapshotChunk(log.id, chunk, False), chunk_bytes)
+            if len(log.shard) > self._limits.at_once_count:
+                transfer.at_ms, backup.ack_due_since_ms = now_ms + 1, now_ms
+                return
+        post(
+            incarnation,
+            SnapshotChunk(log.id, transfer.snapshot.schedules_chunk, True, backup.result_chunks is not None),
+        )
+        for message, size in transfer.entries:
+            post(incarnation, message, size)
+        backup.transfer = None
+
+    def _send_results(self, log: ShardLog) -> None:
+        """Send the next chunk of stored results to each backup that has acknowledged the previous one."""
+        for incarnation, backup in log.backups.items():
+            if backup.result_chunks is not None and not backup.awaits_chunk_ack:
+                chunk = next(backup.result_chunks, None)
+                if chunk is None:
+                    backup.result_chunks, chunk = None, Chunk()
+                backup.awaits_chunk_ack = backup.result_chunks is not None
+                self._outbox.send_reliable(
+                    incarnation, SnapshotChunk(log.id, chunk, False, backup.awaits_chunk_ack), self._limits.chunk_bytes
+                )
+
+    # --- sending entries ----------------------------------------------------------------------------------------------
+
+    def flush(self, log: ShardLog, now_ms: int) -> None:
+        """Send the unsent entries of a shard to its backups."""
+        log.seal()
+        if not log.unsent_entries:
+            return
+        entries, log.unsent_entries = log.unsent_entries, []
+        if not log.backups:
+            return
+        first_index = log.shard.last_index - len(entries) + 1
+        part: list[Entry] = []
+        size = 0
+        for entry in entries:  # split the entries into messages that fit into a frame
+            entry_size = _estimate_bytes(entry)
+            if part and size + entry_size > LINK_FRAME_BYTES:
+                self._send_entries(log, AppendEntries(log.id, first_index, part), size, now_ms)
+                first_index, part, size = first_index + len(part), [], 0
+            part.append(entry)
+            size += entry_size
+        self._send_entries(log, AppendEntries(log.id, first_index, part), size, now_ms)
+
+    def _send_entries(self, log: ShardLog, message: AppendEntries, size: int, now_ms: int) -> None:
+        for incarnation, backup in log.backups.items():
+            if backup.transfer is None:
+                self._outbox.send_reliable(incarnation, message, size)
+            else:
+                backup.transfer.entries.append((message, size))
+            backup.ack_due_since_ms = backup.ack_due_since_ms or now_ms
+
+    def has_full_replica(self, log: ShardLog, incarnation: Incarnation) -> bool:
+        """Return whether a member is an in-sync backup of the shard and has all its stored results."""
+        state = log.backups.get(incarnation)
+        return (
+            state is not None and state.acked_index >= 0 and state.result_chunks is None and not state.awaits_chunk_ack
+        )
+
+    def retire(self, log: ShardLog) -> None:
+        """Stop replicating a shard that has moved to another primary, and ask its backups to drop their replicas."""
+        for incarnation in log.backups:
+            self._outbox.send_reliable(incarnation, DropReplica(log.id))
+        log.backups.clear()
+        log.snapshots.clear()
+        log.seal()
+        log.unsent_entries.clear()
+
+    def restart(self, log: ShardLog) -> None:
+        """Forget the backups of a shard after this node has rejoined, so that replication starts from new snapshots."""
+        log.backups.clear()
+        log.snapshots.clear()
+        log.seal()
+        log.unsent_entries.clear()
+
+    # --- status -------------------------------------------------------------------------------------------------------
+
+    def degraded_count(self) -> int:
+        """Count the jobs with fewer replicas than configured. The count is 0 on a node that has always been alone."""
+        if not self._member_list.others and not self._member_list.departed:
+            return 0
+        return sum(self._under_replicated_count(log) for log in self._shards) + self._orphaned_count()
+
+    def _under_replicated_count(self, log: ShardLog) -> int:
+        missing = self._limits.backups
+        for backup in log.backups.values():
+            missing -= backup.acked_index >= 0
+        return len(log.shard) if missing > 0 else 0
+
+    def report_degraded(self, now_ms: int) -> None:
+        """Emit `Degraded` once when jobs have been under-replicated for a while, and again when that ends."""
+        degraded = self.degraded_count()
+        if bool(degraded) is bool(self._reported_degraded):
+            self._degraded_since_ms = None
+        elif not degraded or (
+            self._degraded_since_ms is not None and now_ms - self._degraded_since_ms >= DEGRADED_REPORT_MS
+        ):
+            self._outbox.emit(Degraded(degraded))
+            self._reported_degraded, self._degraded_since_ms = degraded, None
+        elif self._degraded_since_ms is None:
+            self._degraded_since_ms = now_ms
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether every shard has all its backups in sync, and no `Degraded` event is pending or in effect."""
+        is_reported = not self._reported_degraded and self._degraded_since_ms is None
+        return is_reported and not self.is_closed and all(map(self._is_steady, self._shards))
+
+    def _is_steady(self, log: ShardLog) -> bool:
+        """Return whether a shard has enough backups, all are complete, and none needs to be replaced."""
+        backups = log.backups
+        if (
+            len(backups) != min(self._wanted_count(log), log.peer_count)
+            or log.primary != self._member_list.local.incarnation
+        ):
+            return False
+        if any(
+            state.acked_index < 0 or state.result_chunks is not None or state.awaits_chunk_ack
+            for state in backups.values()
+        ):
+            return False
+        is_under_replicated = bool(self._member_list.others) and len(backups) < self._limits.backups
+        return not (is_under_replicated or self._backups_where(log, _is_leaving) or self._backups_where(log, _is_full))
+
+    def deadline_ms(self) -> int | None:
+        """Return when a snapshot chunk is due, a backup becomes slow or `Degraded` is due, whichever is first."""
+        at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + DEGRADED_REPORT_MS
+        for log in self._shards.logs:
+            if self.is_closed or log.primary != self._member_list.local.incarnation:
+                continue
+            for backup in log.backups.values():
+                if backup.ack_due_since_ms and backup.ack_due_since_ms + SLOW_ACK_MS > self._chosen_at_ms:
+                    at_ms = earliest(at_ms, backup.ack_due_since_ms + SLOW_ACK_MS)
+                if backup.transfer is not None:
+                    at_ms = earliest(at_ms, backup.transfer.at_ms)
+        return at_ms
+
+    def check(self) -> None:
+        """Check the state of the backups.
+
+        Raises:
+            Bug: A backup is not a member, or has acknowledged an entry that does not exist.
+        """
+        for log in self._shards:
+            for incarnation, backup in log.backups.items():
+                if incarnation not in self._member_list or backup.acked_index > log.last_index:
+                    raise Bug(
+                        f"invalid backup {incarnation} of {log.id}: acked={backup.acked_index} last_index={log.last_index}"
+                    )
+
+
+def _is_full(member: Member) -> bool:
+    """Return whether a member has almost reached its limit of stored jobs."""
+    return member.full_percent > FULL_PERCENT
+
+
+def _is_leaving(member: Member) -> bool:
+    return member.is_leaving
+
+
+def _host(member: Member) -> str:
+    return member.info.endpoint.rpartition(":")[0]
+
+
+def _estimate_bytes(entry: Entry) -> int:
+    if type(entry) is Put:
+        return 150 + entry.header.carried_bytes + 25 * len(entry.jobs) + params_bytes(entry.jobs)
+    if type(entry) is Assigned:
+        return 100 + 20 * len(entry.jobs)
+    if type(entry) is Done:
+        outcomes = entry.outcomes
+        if len(set(map(id, outcomes))) == 1:  # the common case: one shared outcome, which is encoded once
+            return 50 + 20 * len(outcomes) + len(outcomes[0].result)
+        return 50 + sum([len(outcome.result) + 40 for outcome in outcomes])
+    if isinstance(entry, Imported):
+        return LINK_FRAME_BYTES // 2
+    jobs = getattr(entry, "jobs", ())
+    return 100 + 20 * len(jobs)

@@ -1,0 +1,198 @@
+"""Evaluates a demo run by comparing the accepted jobs, the results, the run log and the plain loop.
+
+- *done*: Accepted jobs that returned a result.
+- *lost*: Accepted jobs that returned no result, for any reason.
+- *repeated*: Runs beyond the first for each file. Delivery is at least once, so a kill may repeat the jobs that the
+  node was running or had finished but not yet reported. No other repeat is allowed.
+- *equal*: Whether the cluster's results match those of the plain loop exactly, with none missing or extra.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from .analysis import FileCounts
+from .run_log import DELAYED, PERIODIC, STARTED, LoggedRun, RunLogEntry, collect_runs
+
+NAMED_MAX_COUNT = 5
+"""The maximum number of files that a problem message names."""
+DELAYED_JOB_LABEL = "the delayed job"
+"""The label of the delayed job in a list of files."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeKill:
+    """The kill of one node with SIGKILL. `at_s` is on the same clock as the run log."""
+
+    node: str
+    at_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class KillImpact:
+    """The work that one kill interrupted.
+
+    Attributes:
+        node: The name of the killed node.
+        running: The number of runs that the node had started and not finished.
+        unreported: The number of runs that the node had finished but not reported, and that therefore ran again.
+        elsewhere_s: The time from the kill until the first of these jobs started on another node, or None if none did.
+    """
+
+    node: str
+    running: int
+    unreported: int
+    elsewhere_s: float | None
+
+    @property
+    def description(self) -> str:
+        """A one-line description for the user."""
+        after = "none ran again" if self.elsewhere_s is None else f"first rerun after {self.elsewhere_s:.2f} s"
+        return f"{self.node} was killed with {self.running} jobs running and {self.unreported} unreported: {after}"
+
+
+@dataclass(frozen=True, slots=True)
+class DemoEvaluation:
+    """The counts and problems of one demo run.
+
+    Attributes:
+        jobs: The number of accepted jobs, including the delayed job.
+        interrupted: The impact of each kill, in order.
+        nodes: The number of members at the end.
+        killed: The number of killed nodes.
+        problems: A message for each problem. Empty if the run passed.
+    """
+
+    jobs: int
+    done: int
+    lost: int
+    repeated: int
+    interrupted: tuple[KillImpact, ...]
+    nodes: int
+    killed: int
+    equal: bool
+    problems: tuple[str, ...]
+
+    @property
+    def passed(self) -> bool:
+        """Whether the run had no problems."""
+        return not self.problems
+
+    @property
+    def counts_line(self) -> str:
+        """The second-to-last output line, for scripts.
+
+        `running` and `untold` (unreported) are summed over all kills, and together they bound `repeated`.
+        """
+        running, unreported = (
+            sum(item.running for item in self.interrupted),
+            sum(item.unreported for item in self.interrupted),
+        )
+        return f"jobs={self.jobs} done={self.done} repeated={self.repeated} running={running} untold={unreported}"
+
+    @property
+    def result_line(self) -> str:
+        """The last output line, for scripts."""
+        return f"lost={self.lost} equal={'yes' if self.equal else 'no'} nodes={self.nodes} killed={self.killed}"
+
+
+def measure_impact(kill: NodeKill, runs: Sequence[LoggedRun]) -> KillImpact:
+    """Count the runs that a kill interrupted, and measure how soon they ran again."""
+    runs_on_victim = {run.path: run for run in runs if run.node == kill.node}
+    reruns = [
+        run for run in runs if run.path in runs_on_victim and run.node != kill.node and run.started_s >= kill.at_s
+    ]
+    return KillImpact(
+        node=kill.node,
+        running=sum(run.finished_s is None for run in runs_on_victim.values()),
+        unreported=len({run.path for run in reruns if runs_on_victim[run.path].finished_s is not None}),
+        elsewhere_s=min((run.started_s - kill.at_s for run in reruns), default=None),
+    )
+
+
+def evaluate(
+    accepted: Sequence[str],
+    results: Mapping[str, FileCounts],
+    has_delayed_result: bool,
+    entries: Sequence[RunLogEntry],
+    reference: Mapping[str, FileCounts],
+    kills: Sequence[NodeKill],
+    *,
+    nodes: int,
+    known_problems: Sequence[str] = (),
+) -> DemoEvaluation:
+    """Compare the cluster's results with the accepted jobs, the run log and the plain loop.
+
+    Args:
+        accepted: The file of each accepted job.
+        results: The counts that the cluster returned, keyed by file.
+        has_delayed_result: Whether the cluster returned the result of the delayed job.
+        entries: The contents of the run log.
+        reference: The counts from the plain loop, keyed by file.
+        kills: The kills, in order.
+        nodes: The number of members at the end.
+        known_problems: Messages about problems that were detected earlier.
+    """
+    runs = collect_runs(entries)
+    ran_on: defaultdict[str, list[str]] = defaultdict(list)  # file -> nodes, once per run
+    for run in runs:
+        ran_on[run.path].append(run.node)
+    killed = {item.node for item in kills}
+    lost = [path for path in accepted if path not in results] + ([] if has_delayed_result else [DELAYED_JOB_LABEL])
+    different = sorted(path for path in {*results, *reference} if results.get(path) != reference.get(path))
+    checks = (
+        ("jobs were accepted but returned no result", lost),
+        ("files have results that differ from the plain loop", different),
+        # Without this check, a run log that was never written would look like a run without repeats.
+        ("results have no run in the run log", [path for path in results if path not in ran_on]),
+        ("files were analyzed without an accepted job", sorted({*ran_on} - {*accepted})),
+        ("files were analyzed again although their node was not killed", _find_unexplained_repeats(ran_on, killed)),
+    )
+    return DemoEvaluation(
+        jobs=len(accepted) + 1,
+        done=len(accepted) + 1 - len(lost),
+        lost=len(lost),
+        repeated=len(runs) - len(ran_on),
+        interrupted=tuple(measure_impact(item, runs) for item in kills),
+        nodes=nodes,
+        killed=len(kills),
+        equal=not different,
+        problems=(*known_problems, *(_format_problem(description, paths) for description, paths in checks if paths)),
+    )
+
+
+def _find_unexplained_repeats(ran_on: Mapping[str, Sequence[str]], killed: set[str]) -> list[str]:
+    """Return the files with more repeats than their runs on killed nodes can explain."""
+    return [path for path, nodes in ran_on.items() if len(nodes) > 1 + sum(node in killed for node in nodes)]
+
+
+def count_runs_by_node(entries: Sequence[RunLogEntry]) -> dict[str, int]:
+    """Return the number of analyses that each node started, highest first."""
+    counts: defaultdict[str, int] = defaultdict(int)
+    for item in entries:
+        if item.kind == STARTED:
+            counts[item.node] += 1
+    return dict(sorted(counts.items(), key=lambda share: (-share[1], share[0])))
+
+
+def describe_periodic_runs(entries: Sequence[RunLogEntry]) -> str:
+    """Summarize the occurrences of the periodic task in one line."""
+    occurrences = [item for item in entries if item.kind == PERIODIC]
+    if not occurrences:
+        return "the periodic task never ran"
+    twice = len(occurrences) - len({item.detail for item in occurrences})
+    gap_s = max((b.at_s - a.at_s for a, b in pairwise(occurrences)), default=0.0)
+    return f"{len(occurrences)} runs of the periodic task, {twice} repeated, longest gap {gap_s:.1f} s"
+
+
+def find_delayed_run(entries: Sequence[RunLogEntry]) -> tuple[str, float] | None:
+    """Return the node and the time of the delayed job's first run, or None if it never ran."""
+    return next(((item.node, item.at_s) for item in entries if item.kind == DELAYED), None)
+
+
+def _format_problem(description: str, paths: Sequence[str]) -> str:
+    more = ", ..." if len(paths) > NAMED_MAX_COUNT else ""
+    return f"{len(paths)} {description}: {', '.join(paths[:NAMED_MAX_COUNT])}{more}"

@@ -1,0 +1,174 @@
+"""`zhero.run` and `zhero.serve`, which run a node until a signal stops it.
+
+The first SIGTERM or Ctrl-C starts a graceful shutdown. The second interrupts the running jobs, and the third terminates
+the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from typing import Any, Self
+
+from ..diagnostics.logger import LOG
+from ..errors import NodeError, NotRunning
+from ..node import Node
+from ..runtime.execution import forks
+
+# A supervisor may signal both a process and its group, so signals within this interval count as one.
+SIGNAL_MERGE_S = 0.5
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
+
+_log = LOG
+
+
+def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
+    """Run a node until SIGTERM or Ctrl-C, and then shut it down gracefully. Call this from the main thread.
+
+    After the first signal, the node takes no new jobs and lets its running jobs finish. A second signal interrupts
+    them, and a third terminates the process.
+
+    To enqueue from other threads in the meantime, call `node.start()` before you start those threads.
+
+    Example:
+        ```python
+        if __name__ == "__main__":
+            zhero.run(zhero.Node(tasks=[send_email]))
+        ```
+
+    Args:
+        node: The node to run. It is started if necessary.
+        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+            setting.
+
+    Returns:
+        The number of accepted jobs that will not run.
+
+    Raises:
+        NodeError: This is not the main thread, or an event loop is running in it (use `await zhero.serve(node)`).
+            Subclasses such as `BindFailed` mean that the node could not start.
+        NotRunning: The node stopped because of a failure, which its log describes.
+    """
+    _require_main_thread()
+    with contextlib.suppress(RuntimeError):
+        asyncio.get_running_loop()
+        raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
+    with _SignalCounter() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
+        return runner.run(_serve(node, signals, drain_timeout))
+
+
+async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
+    """Run a node on the current event loop until SIGTERM or Ctrl-C, and then shut it down gracefully.
+
+    This is the asynchronous form of `zhero.run`. Other asyncio tasks keep running.
+
+    Args:
+        node: The node to run. It is started if necessary.
+        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+            setting.
+
+    Returns:
+        The number of accepted jobs that will not run.
+
+    Raises:
+        NodeError: This is not the main thread, or the node could not start.
+        NotRunning: The node stopped because of a failure, which its log describes.
+    """
+    _require_main_thread()
+    with _SignalCounter() as signals:
+        return await _serve(node, signals, drain_timeout)
+
+
+async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | timedelta | None) -> int:
+    if node.state == "new":
+        await node.__aenter__()
+    stopped = asyncio.ensure_future(node.wait_stopped())
+    if await _signal_came_first(signals.wait(1), stopped):
+        _log.info("· draining: waiting for running jobs; signal again to stop immediately")
+        draining = asyncio.ensure_future(node.aclose(drain_timeout))
+        if await _signal_came_first(signals.wait(2), draining):
+            await node.aclose(0)
+    elif node.failure is not None:
+        raise NotRunning(f"node {node.name} stopped because of a failure (see its log): {node.failure}")
+    await stopped
+    return await node.aclose()
+
+
+def _require_main_thread() -> None:
+    if threading.current_thread() is not threading.main_thread():
+        raise NodeError(
+            "only the main thread receives signals: run the node there, or use node.start() and node.stop()"
+        )
+
+
+async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: asyncio.Future[Any]) -> bool:
+    """Wait until `signalled` or `stopped` completes, and return whether `signalled` did."""
+    waiting = asyncio.ensure_future(signalled)
+    try:
+        await asyncio.wait([waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
+        return waiting.done()
+    finally:
+        waiting.cancel()
+
+
+class _SignalCounter:
+    """A context manager that counts stop signals, and terminates the process on the third.
+
+    It uses `signal.signal`, not the event loop's handlers, so that it also works while a job blocks the loop. It is
+    installed before the loop exists, because PID 1 in a container ignores signals for which it has no handler.
+    """
+
+    def __init__(self) -> None:
+        self._count, self._last_signal_at_s = 0, -SIGNAL_MERGE_S
+        self._wakeup: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
+        self._previous_handlers: dict[signal.Signals, Any] = {}
+
+    def __enter__(self) -> Self:
+        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in STOP_SIGNALS}
+        forks.replaced_handlers.update(self._previous_handlers)
+        forks.watch_forks()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        forks.replaced_handlers.clear()
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, handler)
+
+    async def wait(self, count: int) -> None:
+        """Wait until `count` signals have arrived."""
+        changed = asyncio.Event()
+        self._wakeup = asyncio.get_running_loop(), changed
+        while self._count < count:
+            await changed.wait()
+            changed.clear()
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        now = time.monotonic()
+        if now - self._last_signal_at_s < SIGNAL_MERGE_S:
+            return
+        self._count, self._last_signal_at_s = self._count + 1, now
+        if self._count <= 2:
+            if self._wakeup is not None:
+                loop, changed = self._wakeup
+                with contextlib.suppress(RuntimeError):  # the loop has just been closed
+                    loop.call_soon_threadsafe(changed.set)
+        elif os.getpid() == 1:  # the default action of a signal does not terminate PID 1
+            os._exit(128 + number)
+        else:
+            signal.signal(number, signal.SIG_DFL)
+            os.kill(os.getpid(), number)
+
+
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Return uvloop's faster event loop factory, or None if uvloop is not installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop

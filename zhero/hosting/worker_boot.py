@@ -1,0 +1,121 @@
+"""Run a function when a worker process of a WSGI server boots.
+
+WSGI has no startup event, and some servers load the application in a master process that forks the workers and serves
+nothing itself (`gunicorn --preload`, uWSGI without `lazy-apps`). A node must start in each worker, never in the master.
+
+Every caller also starts its node at the first request, so a server that this module does not know still works.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from importlib import import_module
+from types import FrameType
+from typing import Any
+
+from ..settings.process_kind import is_reloader
+
+LOADERS = (
+    "gunicorn.workers.base.load_wsgi",
+    "granian._internal.load_target",
+    "uvicorn.config.load",
+)
+"""Functions in which a worker process loads the application."""
+POLL_S = 0.02
+
+
+def defer_to_workers(start: Callable[[], None]) -> bool:
+    """If this is a master process that will fork workers, arrange for each worker to call `start`.
+
+    Returns:
+        Whether this is such a master process.
+    """
+    uwsgi = _uwsgi()
+    if uwsgi is not None and uwsgi.worker_id() == 0:
+        _after_uwsgi_fork(uwsgi, start)
+        return True
+    modules = {frame.f_globals.get("__name__") for frame in _stack()}
+    if "gunicorn.app.base" in modules and "gunicorn.workers.base" not in modules:
+        _after_gunicorn_fork(start)
+        return True
+    return False
+
+
+def after_loading(start: Callable[[], None]) -> None:
+    """Call `start` in each worker once the server has loaded the application. Do nothing outside a server.
+
+    This is for callers in the middle of the application's setup: no job may run before the rest of it is done.
+    """
+    if defer_to_workers(start):
+        return
+    loader = _loader_frame()
+    if loader is not None:
+        arguments = (threading.get_ident(), loader, start)
+        threading.Thread(target=_start_after_return, args=arguments, name="zhero-boot", daemon=True).start()
+
+
+def _uwsgi() -> Any:
+    """Return the module that uWSGI builds into its interpreter, or None under other servers."""
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "worker_id") else None
+
+
+def _after_uwsgi_fork(uwsgi: Any, start: Callable[[], None]) -> None:
+    # uWSGI has a single hook. The application may have set it already, directly or through uwsgidecorators.
+    previous = getattr(uwsgi, "post_fork_hook", None)
+
+    def hook() -> None:
+        if previous is not None:
+            previous()
+        if uwsgi.worker_id() != 0:  # mules and spoolers run the hook too
+            start()
+
+    uwsgi.post_fork_hook = hook
+
+
+def _after_gunicorn_fork(start: Callable[[], None]) -> None:
+    # Not the post_worker_init setting: a reload (SIGHUP) resets settings and does not load the application again.
+    worker_class: Any = import_module("gunicorn.workers.base").Worker
+    previous = worker_class.load_wsgi
+
+    def load_wsgi(worker: object) -> None:
+        previous(worker)
+        start()
+
+    worker_class.load_wsgi = load_wsgi
+
+
+def _stack() -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe())]  # pyright: ignore[reportPrivateUsage]
+
+
+def _loader_frame() -> FrameType | None:
+    """Return the frame in which a server is loading the application for this process, or None."""
+    stack = _stack()
+    uwsgi = _uwsgi()
+    if uwsgi is not None:
+        return stack[-1]  # uWSGI loads it from C
+    frames = {f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}": frame for frame in stack}
+    if "flask.cli.run_command" in frames and not is_reloader():
+        return frames.get("flask.cli.load_app")
+    return next((frames[name] for name in LOADERS if name in frames), None)
+
+
+def _start_after_return(thread_id: int, loader: FrameType, start: Callable[[], None]) -> None:
+    while _is_running(loader, thread_id):
+        time.sleep(POLL_S)
+    # If the loader raised instead of returning, the application is half initialized and must not run jobs.
+    if dis.opname[loader.f_code.co_code[loader.f_lasti]].startswith("RETURN"):
+        start()
+
+
+def _is_running(frame: FrameType, thread_id: int) -> bool:
+    current = sys._current_frames().get(thread_id)  # pyright: ignore[reportPrivateUsage]
+    while current is not None and current is not frame:
+        current = current.f_back
+    return current is frame

@@ -1,0 +1,196 @@
+"""The entry point of the cluster checkers: records job histories and passes each event to the relevant checkers.
+
+A model can predict every step of a single node (see `zhero.sim.model`). In a cluster, jobs move, replicas are made and
+primaries change, so many different executions are correct. These checkers therefore look mainly at the replies that
+callers receive and the runs that executors start.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from ...core.api.gather import CLUSTER_QUERIES
+from ...core.limits import Limits
+from ...core.schema.effects import Emit, Persist, Send
+from ...core.schema.entries import Done, Put
+from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, TakeoverCompleted
+from ...core.schema.messages import HandoffChunk, ShardMoved
+from ...core.schema.requests import Accepted, Enqueue
+from ...core.schema.values import Run, RunReport
+from ..environment.network import SimNetwork
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, TraceStep
+from ..workload import SimTask
+from .broadcasts import BroadcastChecker
+from .disk_history import DiskHistory
+from .fault_history import FaultHistory
+from .job_history import JobHistories
+from .limits import LimitChecker
+from .losses import LossChecker
+from .occurrences import OccurrenceChecker
+from .preconditions import PreconditionChecker
+from .primaries import PrimaryChecker
+from .quorum import QuorumChecker
+from .replies import ReplyChecker
+from .runs import RunChecker
+
+
+class ClusterChecker:
+    """The combined checkers for a simulation that has several nodes or a disk."""
+
+    def __init__(
+        self,
+        sim_tasks: Sequence[SimTask],
+        limit_checker: Limits,
+        scenario: Scenario,
+        network: SimNetwork,
+        coverage: Counter[str],
+        disk_history: DiskHistory,
+    ) -> None:
+        specs = [sim_task.spec for sim_task in sim_tasks]
+        self.histories = histories = JobHistories(specs, limit_checker.backups, coverage)
+        self.fault_history = fault_history = FaultHistory(network, disk_history)
+        self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
+        self.precondition_checker = PreconditionChecker(histories, fault_history, scenario)
+        self.occurrence_checker = OccurrenceChecker(
+            sim_tasks, limit_checker.backups, histories, fault_history, scenario, coverage
+        )
+        self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
+        self.loss_checker = LossChecker(histories, fault_history, coverage)
+        self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
+        self.limit_checker = LimitChecker(specs, histories, fault_history, scenario, coverage)
+        self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
+        self.primary_checker = PrimaryChecker(network.routes)
+        self._coverage = coverage
+        self._now_us = network.routes.now_us
+        self._owner: SimNode | None = None
+        self._full_disks: dict[SimNode, None] = {}  # nodes that have reported a full disk
+
+    def register(self, node: SimNode) -> None:
+        """Start tracking a new process."""
+        self.fault_history.register(node)
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Record one step of a node and run all checkers on it.
+
+        Raises:
+            InvariantViolation: A checker failed.
+        """
+        self.fault_history.after_step(node, step)
+        self.primary_checker.check(self.fault_history.processes, step.at_us)
+        self._count_moves(node, step)
+        self.occurrence_checker.check_due_times(node)
+        if step.method != "define" and not step.is_about_jobs:
+            return
+        self.precondition_checker.after_step(node, step)
+        self.precondition_checker.check_orphans(node, step)
+        self.occurrence_checker.after_step(step)
+        # in that step, the node accepts the jobs that it held back
+        if node in self._full_disks and step.method != "disk_has_room":
+            self._check_full_disk(node, step)
+        for caller, call in step.calls:
+            self.reply_checker.on_call(node, caller, call)
+            self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
+            self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
+        answered = self.histories.after_step(node, step)
+        self.limit_checker.after_step(node, step)
+        for history in self.histories.finished_in_step:
+            self.run_checker.on_job_finished(history)
+            if history.scope == "all" and not history.parent and not history.number:
+                self.broadcast_checker.on_job_finished(node, history, step.at_us)
+        for caller, call, since_us, answer in answered:
+            self.reply_checker.on_answer(node, caller, call, since_us, answer)
+            self.broadcast_checker.on_answer(answer, step.at_us)
+            if isinstance(answer, Accepted):
+                self.precondition_checker.on_accepted(node, answer, step.at_us)
+        for effect in step.effects:
+            if isinstance(effect, Emit):
+                self._count_event(node, effect.event)
+                if isinstance(effect.event, JobRetried):
+                    self.run_checker.on_retried(node, effect.event)
+
+    def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
+        """Record and check the start of a run if `report` is None, or else its end.
+
+        Raises:
+            InvariantViolation: A checker failed.
+        """
+        at_us = self._now_us()
+        if report is not None:
+            self.histories.record_run_end(run, node, report, at_us)
+            self.limit_checker.on_run_end(run, node, report, at_us)
+            self._coverage["retry"] += report.disposition.value == "retry"
+            return
+        history = self.histories.get_or_create(run, node)
+        primaries = [
+            process
+            for process in self.fault_history.processes
+            if not process.has_exited and process.engine.shards.find_job(run.job)
+        ]
+        self.quorum_checker.on_run_start(run, node, self.fault_history.processes, at_us)
+        self.run_checker.on_run_start(history, run, node, primaries, at_us)
+        assert history is not None
+        self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.histories.record_run_start(history, run, node, primaries, at_us)
+        self.occurrence_checker.on_run_start(history, run, node, at_us)
+        self.limit_checker.on_run_start(run, node, at_us)
+
+    def on_written(self, node: SimNode, persists: list[Persist]) -> None:
+        """Record a completed write to a node's journal."""
+        self.histories.on_written(node, persists, self._now_us())
+
+    def on_blackout(self, live_nodes: list[SimNode]) -> bool:
+        """Record that all processes are about to be killed, and return whether no other fault is active."""
+        is_clean = self.fault_history.record_blackout(self._now_us())
+        if is_clean:
+            self.occurrence_checker.on_blackout(live_nodes, self._now_us())
+            self._coverage["completion stored before a blackout"] += sum(
+                history.recorded_us > 0 for history in self.histories.jobs.values()
+            )
+        return is_clean
+
+    def on_exit(self, node: SimNode) -> None:
+        """Record the exit of a process."""
+        self.fault_history.on_exit(node, self._now_us())
+
+    def _count_moves(self, node: SimNode, step: TraceStep) -> None:
+        """Count shard handoffs and chunked takeovers for the coverage report.
+
+        A handoff happens when a node leaves, or when it returns and finds that it is no longer the primary.
+        """
+        for effect in step.effects:
+            if isinstance(effect, Send) and any(isinstance(message, HandoffChunk) for message in effect.frame.reliable):
+                self._coverage["handoff on shutdown" if node.observed.is_leaving else "reconcile"] += 1
+            if isinstance(effect, Send) and any(
+                isinstance(message, ShardMoved) and message.more for message in effect.frame.reliable
+            ):
+                self._coverage["takeover in chunks"] += 1
+
+    def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
+        """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
+        for _, entry in step.entries:
+            if isinstance(entry, Put):
+                raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
+            self._coverage["job finished on a full disk"] += isinstance(entry, Done)
+
+    def _count_event(self, node: SimNode, event: object) -> None:
+        if isinstance(event, TakeoverCompleted):
+            self._coverage["takeover"] += 1
+            self._coverage["takeover with jobs"] += event.jobs > 0
+        elif isinstance(event, DiskFull):
+            if event.is_over:
+                self._full_disks.pop(node, None)
+            else:
+                self._full_disks[node] = None
+        elif isinstance(event, Degraded):
+            self._coverage["degraded"] += event.jobs > 0
+        elif isinstance(event, OwnerChanged) and event.is_self:
+            self._coverage["owner change"] += self._owner is not None
+            self._coverage["two owners met"] += self._owner is not None and not self._owner.has_exited
+            self._owner = node
+
+    def jobs_count(self) -> int:
+        """Return the number of jobs created so far."""
+        return len(self.histories.jobs)

@@ -1,0 +1,69 @@
+"""Records which disks lost which data, to decide what must survive a restart of the whole cluster.
+
+If every node has a journal, a death exempts very little, because the data returns with the disk. Only data that is gone
+from the disks may be lost.
+
+A disk suffers a *total loss* if it is damaged or if no process ever starts from it again. It loses its *tail* if the
+power fails before a sync, or if a sync fails. The tail holds the jobs that were accepted, or moved to the node, during
+the lost period.
+
+A *blackout* kills all processes at the same time. It is *clean* if no other fault was active: no disk lost data, and
+all jobs were fully replicated. After a clean blackout the cluster must continue as if nothing had happened.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from ..processes.node import SimNode
+from .job_history import JobHistory
+
+
+@dataclass(slots=True)
+class DiskLoss:
+    """A loss of the data written to a disk since `since_us`, in true time. A `since_us` of 0 means a total loss."""
+
+    address: str
+    at_us: int
+    since_us: int
+
+
+@dataclass(slots=True)
+class DiskHistory:
+    """The disk losses and blackouts of one simulation.
+
+    Attributes:
+        all_have_journals: Whether every node has a journal.
+        losses: Every loss of data from a disk.
+        clean_blackout_victims: The processes that were killed in a clean blackout.
+        blackouts_us: The times of all blackouts.
+        last_takeover_us: The time of the last takeover of a shard.
+        late_periods: For each address, the start and end of each period in which its journal was behind.
+    """
+
+    all_have_journals: bool = False
+    losses: list[DiskLoss] = field(default_factory=list[DiskLoss])
+    clean_blackout_victims: set[SimNode] = field(default_factory=set[SimNode])
+    blackouts_us: list[int] = field(default_factory=list[int])
+    last_takeover_us: int = -1
+    late_periods: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
+
+    def record_loss(self, address: str, at_us: int, since_us: int = 0) -> None:
+        """Record that a disk lost the data written since `since_us`."""
+        # A journal that was behind wrote jobs that had been accepted earlier (seed 91290051).
+        for from_us, to_us in self.late_periods.get(address, ()):
+            if from_us < since_us <= to_us:
+                since_us = from_us
+        self.losses.append(DiskLoss(address, at_us, since_us))
+
+    def addresses_that_may_have_lost(self, history: JobHistory) -> set[str]:
+        """Return the addresses whose disks may have lost the job."""
+        since_us = history.accepted_us
+        later_losses = [loss for loss in self.losses if loss.at_us >= since_us]
+        has_total_loss = any(not loss.since_us for loss in later_losses)
+        moved = history.moved_count > 0 or has_total_loss
+        return {loss.address for loss in later_losses if not loss.since_us or moved or since_us >= loss.since_us}
+
+    def lost_since(self, at_us: int) -> bool:
+        """Return whether any disk has lost data since `at_us`."""
+        return any(loss.at_us >= at_us for loss in self.losses)

@@ -1,0 +1,323 @@
+"""Records the faults of a simulation, and decides which of them exempt a repeated run, a wrong reply or a lost job.
+
+Only real faults are exemptions: a process that was killed, stalled or declared dead, and a route that was cut. Joins,
+graceful shutdowns, slow task code, broken connections and briefly blocked loops are not. One special case is exempt: a
+node that restarts while the loops of all other nodes are blocked works alone.
+
+Losing a job requires more than one fault. A death is *repaired* once the dead node's jobs have all their replicas
+again. If each fault is repaired before the next one, no job may be lost. For each death, this module therefore records
+how many deaths were unrepaired and whether any other fault was active.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ...core.limits import SOLO_AFTER_MS
+from ...core.schema.effects import Emit
+from ...core.schema.events import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TakeoverCompleted
+from ...core.schema.ids import JobId, NodeId
+from ...core.schema.members import Incarnation
+from ..environment.network import SimNetwork
+from ..processes.node import SimNode
+from ..trace import TraceStep
+from .disk_history import DiskHistory
+
+REPAIR_US = 8_000_000
+"""How long new replicas may remain incomplete after a death is detected or another fault ends."""
+_DISCOVERY_MAX_US = 3_000_000  # the maximum time that a starting node needs to find its peers
+_LONG_AGO_US = -(1 << 60)
+_NEVER_US = 1 << 60
+
+
+@dataclass(slots=True)
+class ObservedExit:
+    """The exit of a process, whether killed or graceful.
+
+    Attributes:
+        known_us: The last time that a peer detected the exit.
+        unrepaired_count: The number of unrepaired deaths at that time, including this one.
+        established_peers_count: The number of peers that had known the process long enough to hold their replicas. A
+            node without seeds, or whose loop was blocked at startup, works alone until peers find it.
+        had_other_fault: Whether another fault was active.
+        was_alone: Whether this was the only process, counting those killed at the same time.
+    """
+
+    node: SimNode
+    at_us: int
+    known_us: int
+    unrepaired_count: int = 1
+    established_peers_count: int = 0
+    had_other_fault: bool = False
+    was_alone: bool = False
+
+
+class FaultHistory:
+    """The faults that have occurred in one simulation."""
+
+    def __init__(self, network: SimNetwork, disk_history: DiskHistory) -> None:
+        self.disk_history = disk_history
+        self.processes: list[SimNode] = []
+        self._two_owners_at_us = _LONG_AGO_US
+        self._owners_count = 0
+        self._routes = network.routes
+        self._deaths: dict[Incarnation, ObservedExit] = {}
+        self._declared_dead_at_us: dict[NodeId, int] = {}
+        self._met_at_us: dict[
+            tuple[SimNode, NodeId, int], int
+        ] = {}  # (node, peer id, peer boot) -> time of the last join
+        self._degraded: dict[SimNode, int] = {}  # node -> number of under-replicated jobs
+        self._degraded_at_us: dict[SimNode, int] = {}  # node -> the last time that this number changed
+
+    def register(self, node: SimNode) -> None:
+        """Start tracking a new process."""
+        self.processes.append(node)
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Record the membership, failover and journal events of a step."""
+        for effect in step.effects:
+            if not isinstance(effect, Emit):
+                continue
+            event = effect.event
+            if isinstance(event, (PeerDied, PeerLeft)):
+                incarnation = event.member.incarnation
+                if isinstance(event, PeerDied):
+                    self._declared_dead_at_us[incarnation.node] = step.at_us
+                    self._met_at_us.pop(
+                        (node, incarnation.node, incarnation.boot), None
+                    )  # until the peer learns of this and rejoins
+                if incarnation in self._deaths:
+                    self._deaths[incarnation].known_us = step.at_us
+            elif isinstance(event, OwnerChanged):
+                before, self._owners_count = self._owners_count, self.owners_count()
+                if max(before, self._owners_count) > 1:
+                    self._two_owners_at_us = step.at_us
+            elif isinstance(event, PeerJoined):
+                self._met_at_us[node, event.member.incarnation.node, event.member.incarnation.boot] = step.at_us
+            elif isinstance(event, Degraded):
+                self._degraded[node] = event.jobs
+                self._degraded_at_us[node] = step.at_us
+            elif isinstance(event, TakeoverCompleted):
+                self.disk_history.last_takeover_us = step.at_us
+            elif isinstance(event, JournalLate):
+                periods = self.disk_history.late_periods.setdefault(node.address, [])
+                periods.append((periods.pop()[0] if event.is_over else step.at_us, step.at_us))
+
+    def on_exit(self, node: SimNode, at_us: int) -> None:
+        """Record the exit of a process, and the other faults that were active at that time."""
+        if node.observed.journal_late_since_us:
+            self.disk_history.record_loss(node.address, at_us, node.observed.journal_late_since_us)
+        if self._owners_count > 1:
+            self._two_owners_at_us = at_us
+            self._owners_count = self.owners_count()
+        if node in self.disk_history.clean_blackout_victims:
+            victims = [
+                item
+                for item in self.disk_history.clean_blackout_victims
+                if not item.has_exited or item.exited_at_us == at_us
+            ]
+            self._deaths[node.incarnation] = ObservedExit(
+                node, at_us, at_us, established_peers_count=1, was_alone=victims in ([], [node])
+            )
+            return
+        others = [other for other in self.processes if not other.has_exited]
+        has_duplicate_id = any(other.incarnation.node == node.incarnation.node for other in others)
+        death = self._deaths[node.incarnation] = ObservedExit(node, at_us, at_us)
+        death.unrepaired_count = sum(self._is_unrepaired(item, at_us) for item in self._deaths.values())
+        # A graceful shutdown that finished in time needs no repair: the node handed off its shards, and its replicas
+        # exist elsewhere.
+        death.unrepaired_count -= not (
+            node.was_killed or node.observed.abandoned_count or node.observed.missed_deadline
+        )
+        death.established_peers_count = sum(
+            other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
+            for other in others
+        )
+        death.had_other_fault = (
+            has_duplicate_id
+            or bool(self._routes.cuts)
+            or any(at_us - healed_us < REPAIR_US for healed_us in self._routes.healed_us.values())
+            or any(self._was_stalled(other, at_us - REPAIR_US) for other in [*others, node])
+            or any(self._degraded.values())
+            or any(at_us - degraded_at_us < REPAIR_US for degraded_at_us in self._degraded_at_us.values())
+        )
+
+    def record_blackout(self, at_us: int) -> bool:
+        """Record that all processes are about to be killed, and return whether no other fault is active."""
+        since_us = at_us - REPAIR_US
+        live_nodes = [node for node in self.processes if not node.has_exited]
+        clean = (
+            self.disk_history.all_have_journals
+            and self.two_owners_at_us < since_us
+            and self.owners_count() == 1
+            and all(
+                node.engine.has_joined and node.started_at_us < since_us and not node.observed.is_leaving
+                for node in live_nodes
+            )
+            and not self.find_any_fault(since_us)
+            and not self.disk_history.lost_since(since_us)
+            and not any(self._degraded.get(node) or node.observed.journal_late_since_us for node in live_nodes)
+            and not any(self._degraded_at_us.get(node, _LONG_AGO_US) >= since_us for node in live_nodes)
+            and not any(self._is_unrepaired(death, at_us) for death in self._deaths.values())
+        )
+        self.disk_history.blackouts_us.append(at_us)
+        if clean:
+            self.disk_history.clean_blackout_victims.update(live_nodes)
+        return clean
+
+    def only_clean_blackouts(self, since_us: int) -> bool:
+        """Return whether clean blackouts are the only faults since `since_us`."""
+        disk_history = self.disk_history
+        if not disk_history.all_have_journals or disk_history.lost_since(since_us) or self.two_owners_at_us >= since_us:
+            return False
+        return not self.find_fault(
+            (node for node in self.processes if node not in disk_history.clean_blackout_victims), since_us
+        ) and not any(
+            node.loop.faulty_until_us > max(since_us, node.started_at_us)
+            for node in disk_history.clean_blackout_victims
+        )
+
+    def _is_unrepaired(self, death: ObservedExit, at_us: int) -> bool:
+        """Return whether the dead node's jobs may still be under-replicated."""
+        if at_us - max(death.at_us, death.known_us) < REPAIR_US:
+            return True
+        return any(
+            status.member.incarnation == death.node.incarnation
+            for other in self.processes
+            if not other.has_exited
+            for status in other.engine.members(other.clock.now_ms())
+        )
+
+    def _was_stalled(self, node: SimNode, since_us: int) -> bool:
+        return node.loop.appears_dead or node.loop.faulty_until_us > max(since_us, node.started_at_us)
+
+    @property
+    def two_owners_at_us(self) -> int:
+        """The last time at which more than one owner existed. This is the current time while they still do."""
+        return self._routes.now_us() if self.owners_count() > 1 else self._two_owners_at_us
+
+    def owners_count(self) -> int:
+        """Return the number of live nodes that consider themselves the owner."""
+        return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
+
+    def knows_primary(self, node: SimNode, job: JobId, since_us: int) -> bool:
+        """Return whether the node has known all primaries of a job since `since_us`.
+
+        A node does not query peers that it meets after the call. No node knows the primary if it shut down, leaving the
+        job in its journal, before any of the live nodes had met it.
+        """
+        known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
+        primaries = [process for process in self.processes if process.engine.shards.find_job(job) is not None]
+        live_nodes = [process for process in self.processes if not process.has_exited]
+        if any(
+            process.observed.has_left
+            and all(self.met_at_us(live_node, process) == _NEVER_US for live_node in live_nodes)
+            for process in primaries
+        ):
+            return False
+        primaries = [process for process in primaries if process in live_nodes]
+        return all(
+            primary is node or (primary.incarnation in known and self.met_at_us(node, primary) <= since_us)
+            for primary in primaries
+        )
+
+    def met_at_us(self, node: SimNode, other: SimNode) -> int:
+        """Return the last time that `node` saw `other` join, or the far future if it never did."""
+        return self._met_at_us.get((node, other.incarnation.node, other.incarnation.boot), _NEVER_US)
+
+    # --- exemptions ---------------------------------------------------------------------------------------------------
+
+    def find_fault(self, nodes: Iterable[SimNode], since_us: int) -> str:
+        """Describe a fault that affected one of the nodes since `since_us`, or return an empty string."""
+        for node in nodes:
+            reason = self._find_fault_of_node(node, since_us)
+            if reason:
+                return f"{node.address} {reason}"
+        return ""
+
+    def _find_fault_of_node(self, node: SimNode, since_us: int) -> str:
+        if node.has_exited and node.was_killed and node.exited_at_us >= since_us:
+            return "was killed"
+        if node.has_lost_disk and (not node.has_exited or node.exited_at_us >= since_us):
+            return "has lost its disk"
+        if self._was_stalled(node, since_us):
+            return "was stalled"
+        if self._declared_dead_at_us.get(
+            node.incarnation.node, _LONG_AGO_US
+        ) >= since_us and not self._exited_before_declared_dead(node):
+            return "was declared dead"
+        if node.started_at_us >= since_us and self._found_no_peer(node):
+            return "restarted and got no reply from any peer"
+        for source, target in [*self._routes.cuts, *self._routes.healed_us]:
+            if node.address in (source, target) and self._routes.last_cut_us(source, target) >= since_us:
+                return "was cut off"
+        return ""
+
+    def _found_no_peer(self, node: SimNode) -> bool:
+        """Return whether the node started to work alone because all other loops were stalled while it waited."""
+        others = [
+            process
+            for process in self.processes
+            if process.started_at_us < node.started_at_us < (process.exited_at_us or _NEVER_US)
+        ]
+        from_us, until_us = node.started_at_us + _DISCOVERY_MAX_US, node.started_at_us + 1000 * SOLO_AFTER_MS
+        return bool(others) and not any(process.loop.ran_between(from_us, until_us) for process in others)
+
+    def _exited_before_declared_dead(self, node: SimNode) -> bool:
+        """Return whether the process had already exited when it was declared dead."""
+        return node.has_exited and node.exited_at_us <= self._declared_dead_at_us[node.incarnation.node]
+
+    def find_any_fault(self, since_us: int) -> str:
+        """Describe a fault that affected any process since `since_us`, or return an empty string."""
+        return self.find_fault(self.processes, since_us)
+
+    def explains_two_owners(self, since_us: int) -> bool:
+        """Return whether two owners are legitimate: a fault has occurred, or two nodes had not met by `since_us`."""
+        live_nodes = [process for process in self.processes if not process.has_exited]
+        met_recently = any(
+            self.met_at_us(process, other) >= since_us
+            for process in live_nodes
+            for other in live_nodes
+            if process is not other
+        )
+        return met_recently or bool(self.find_any_fault(_LONG_AGO_US + 1))
+
+    @property
+    def has_any_exit(self) -> bool:
+        """Whether any process has exited or has completed a graceful shutdown."""
+        return bool(self._deaths) or any(process.observed.has_left for process in self.processes)
+
+    def only_repaired_deaths(self, node: SimNode, since_us: int) -> bool:
+        """Return whether the only faults since `since_us` are deaths of other nodes, each repaired before the next."""
+        live_nodes = [process for process in self.processes if not process.has_exited]
+        return (
+            node in live_nodes
+            and not self.find_fault(live_nodes, since_us)
+            and self.two_owners_at_us < since_us
+            and all(
+                death.unrepaired_count == 1 and death.established_peers_count > 0 and not death.had_other_fault
+                for death in self._deaths.values()
+                if death.at_us >= since_us
+            )
+        )
+
+    def last_death_us(self) -> int:
+        """Return the last time that a process exited or was declared dead."""
+        return max(
+            [*self._declared_dead_at_us.values(), *(death.at_us for death in self._deaths.values())],
+            default=_LONG_AGO_US,
+        )
+
+    def may_be_lost(self, backups: int, since_us: int) -> bool:
+        """Return whether a job accepted at `since_us` with this many backups may legitimately be lost."""
+        return any(
+            death.at_us >= since_us
+            and (
+                death.unrepaired_count > backups
+                or not death.established_peers_count
+                or death.had_other_fault
+                or death.was_alone
+            )
+            for death in self._deaths.values()
+        )

@@ -1,0 +1,389 @@
+"""Records the externally visible history of every job: calls, replies, runs and completions.
+
+The history does not depend on how a job moves between nodes. It begins with the enqueue call or, for an occurrence of a
+periodic task or a child job of a broadcast, with the first run. This module only records; the checkers decide whether a
+history is valid.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from ...core.schema.effects import Caller, Emit, Persist
+from ...core.schema.entries import Done, Imported, Revived, ScheduleAdvanced
+from ...core.schema.events import JobFinished
+from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, step_id
+from ...core.schema.journal import AppendToSegment
+from ...core.schema.requests import (
+    AbandonRequest,
+    Accepted,
+    ActionResult,
+    Answer,
+    Call,
+    CancelJob,
+    DiscardDeadLetter,
+    Enqueue,
+    JobResult,
+    Refusal,
+    Refused,
+    RetryDeadLetter,
+)
+from ...core.schema.values import Disposition, Run, RunReport, Scope, TaskSpec
+from ..processes.node import SimNode
+from ..trace import TraceStep
+
+PendingCallKey = tuple[SimNode, Caller]
+"""The node that received a call, and the caller that made it."""
+
+
+@dataclass(slots=True)
+class ObservedRun:
+    """One run that an executor actually started.
+
+    Attributes:
+        primaries: The processes that had the job in one of their shards when the run started.
+        ended_us: The time at which the run ended, or 0 if it has not ended.
+        report: The executor's report of the end of the run.
+    """
+
+    run: Run
+    node: SimNode
+    at_us: int
+    primaries: list[SimNode]
+    ended_us: int = 0
+    report: RunReport | None = None
+
+    @property
+    def fence(self) -> tuple[int, int]:
+        return self.run.epoch, self.run.attempt
+
+
+@dataclass(slots=True)
+class ObservedEnqueue:
+    """One enqueue call for a job, as received by one node."""
+
+    call: Enqueue
+    params: bytes
+    node: SimNode
+    at_us: int
+
+
+@dataclass(slots=True)
+class ObservedFinish:
+    """One event in which a node announced that a job had finished."""
+
+    event: JobFinished
+    node: SimNode
+    at_us: int
+
+
+@dataclass(slots=True)
+class JobHistory:
+    """Everything observed about one job. Timestamps are in true microseconds, and 0 means never.
+
+    Attributes:
+        parent: The broadcast of which this job is a child job.
+        number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
+        acceptor: The first node that replied that the job was accepted.
+        pending_count: The number of enqueue calls that may have stored the job, because they were not definitely
+            refused. A `NOT_ACCEPTED` reply is not definite.
+        cancel_requested_us: The time of the first cancel call.
+        cancelled_us: The last time that a caller received confirmation of a cancellation.
+        revived_us: The time of the last successful call to retry (revive) the job as a dead letter.
+        revival_requested_us: The last time that a caller requested a revival, or that a primary performed one while
+            such a call was pending.
+        pending_revivals: The revival calls that have no reply yet.
+        revivals_us: The times at which a primary revived the job. After many restarts from journals, two primaries may
+            both have had the dead letter.
+        moved_count: The number of times that the job moved to another primary.
+        replied_us: The last time that a caller received the job's result.
+        recorded_us: The last time that the primary's journal stored the job's completion.
+        flow: The workflow of which this job is a step.
+        needs: The steps that must succeed before this step.
+        steps: The steps of this job, if it is a workflow.
+    """
+
+    job: JobId
+    task: str
+    scope: Scope
+    parent: JobId = NO_JOB
+    number: int = 0
+    enqueues: list[ObservedEnqueue] = field(default_factory=list[ObservedEnqueue])
+    acceptor: SimNode | None = None
+    accepted_us: int = 0
+    pending_count: int = 0
+    runs: list[ObservedRun] = field(default_factory=list[ObservedRun])
+    finishes: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
+    cancel_requested_us: int = 0
+    cancelled_us: int = 0
+    revived_us: int = 0
+    revival_requested_us: int = 0
+    pending_revivals: set[PendingCallKey] = field(default_factory=set[PendingCallKey])
+    revivals_us: list[int] = field(default_factory=list[int])
+    moved_count: int = 0
+    replied_us: int = 0
+    recorded_us: int = 0
+    flow: JobId = NO_JOB
+    needs: tuple[JobId, ...] = ()
+    steps: tuple[JobId, ...] = ()
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether any run of the job has succeeded."""
+        return any(
+            run_record.report is not None and run_record.report.disposition is Disposition.DONE
+            for run_record in self.runs
+        )
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether a node has announced that the job finished, and the job has not been revived since."""
+        return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
+
+    def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
+        """Return whether there is one revival for each of the timestamps that follow the first revival."""
+        if not self.revivals_us:
+            return False
+        return sum(at_us >= self.revivals_us[0] for at_us in timestamps_us) <= len(self.revivals_us)
+
+    @property
+    def stored_since_us(self) -> int:
+        """The earliest time at which a node may have stored the accepted job, or 0 if it was never accepted."""
+        return (
+            min(self.accepted_us, *(enqueue.at_us for enqueue in self.enqueues)) if self.enqueues else self.accepted_us
+        )
+
+    @property
+    def is_low_priority(self) -> bool:
+        """Whether the job was enqueued with a negative priority."""
+        return any((enqueue.call.priority or 0) < 0 for enqueue in self.enqueues)
+
+    @property
+    def enqueue_nodes(self) -> list[SimNode]:
+        """The processes that received an enqueue call for the job."""
+        return list(dict.fromkeys(enqueue.node for enqueue in self.enqueues))
+
+
+class JobHistories:
+    """The histories of all jobs in one simulation.
+
+    Args:
+        specs: The task definitions.
+        backups: The default number of backups per job.
+        coverage: The simulation's coverage counters.
+    """
+
+    def __init__(self, specs: Iterable[TaskSpec], backups: int, coverage: Counter[str]) -> None:
+        self._coverage = coverage
+        self._specs = {spec.name: spec for spec in specs}
+        self._backups = backups
+        self.jobs: dict[JobId, JobHistory] = {}
+        self.pending_calls: dict[
+            PendingCallKey, tuple[Call, int]
+        ] = {}  # calls without a reply, each with its start time
+        self.broadcasts: dict[str, list[JobHistory]] = {}  # task -> its enqueued broadcasts
+        self.finished_in_step: list[JobHistory] = []
+        self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists
+        self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
+        self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
+        self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
+
+    def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
+        """Record the calls, entries, events and replies of a step.
+
+        Returns:
+            The caller, call, call time and reply of each call that was answered in the step.
+        """
+        self.finished_in_step.clear()
+        for caller, call in step.calls:
+            if isinstance(call, AbandonRequest):
+                continue
+            self.pending_calls[node, caller] = (call, step.at_us)
+            if isinstance(call, Enqueue):
+                self._on_enqueue(node, call, step.at_us)
+                continue
+            if isinstance(call, CancelJob):
+                self.cancelled.add(call.job)
+            elif isinstance(call, RetryDeadLetter):
+                self.revived.add(call.job)
+            if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
+                history = self.jobs[call.job]
+                if isinstance(call, RetryDeadLetter):
+                    # Retrying a workflow also revives its failed steps.
+                    for target in (history, *[self.jobs[step_job] for step_job in history.steps]):
+                        target.revival_requested_us = step.at_us
+                        target.pending_revivals.add((node, caller))
+                else:
+                    history.cancel_requested_us = history.cancel_requested_us or step.at_us
+        for _, entry in step.entries:
+            if isinstance(entry, ScheduleAdvanced):
+                self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
+            elif isinstance(entry, Revived) and entry.job in self.jobs:
+                history = self.jobs[entry.job]
+                history.revivals_us.append(step.at_us)
+                if history.pending_revivals:
+                    history.revival_requested_us = step.at_us
+            if isinstance(entry, Imported):
+                for job in entry.chunk.jobs:
+                    if job in self.jobs:
+                        self.jobs[job].moved_count += 1
+        for effect in step.effects:
+            if isinstance(effect, Emit) and isinstance(effect.event, JobFinished):
+                self._on_job_finished(node, effect.event, step.at_us)
+        answered: list[tuple[Caller, Call, int, Answer]] = []
+        for caller, answers in step.answers().items():
+            pending_call = self.pending_calls.get((node, caller))
+            if pending_call is None:
+                continue
+            call, since_us = pending_call
+            for answer in answers:
+                answered.append((caller, call, since_us, answer))
+                if isinstance(call, RetryDeadLetter) and call.job in self.jobs:
+                    for job in (call.job, *self.jobs[call.job].steps):
+                        self.jobs[job].pending_revivals.discard((node, caller))
+                self._on_answer(node, call, since_us, answer, step.at_us)
+            if isinstance(caller, int):
+                # Only local calls are removed: a client may resend a request and get another reply.
+                del self.pending_calls[node, caller]
+        return answered
+
+    def _on_enqueue(self, node: SimNode, call: Enqueue, at_us: int) -> None:
+        spec = self._specs.get(call.task)
+        if spec is None:
+            return  # an unknown task, perhaps from corrupted bytes that still decode as a call
+        if spec.is_periodic:
+            return  # the call starts a schedule, whose jobs are occurrences
+        scope = spec.scope
+        for job, params in call.jobs:
+            history = self.jobs.get(job)
+            if history is None:
+                history = self.jobs[job] = JobHistory(job, call.task, scope)
+                if scope == "all":
+                    self.broadcasts.setdefault(call.task, []).append(history)
+            history.enqueues.append(ObservedEnqueue(call, params, node, at_us))
+            history.pending_count += 1
+            history.steps = tuple([step_id(job, new_step.step.number) for new_step in call.steps])
+        for job, new_step in zip(_step_ids(call), call.steps, strict=True):
+            history = self.jobs.get(job)
+            if history is None:
+                history = self.jobs[job] = JobHistory(job, new_step.task, "any", flow=call.jobs[0][0])
+                needs = () if new_step.step.always else new_step.step.needs
+                history.needs = tuple([step_id(history.flow, number) for number in needs])
+            history.enqueues.append(ObservedEnqueue(call, new_step.params, node, at_us))
+            history.pending_count += 1
+
+    def _on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
+        if isinstance(call, Enqueue):
+            for job in (*[job for job, _ in call.jobs], *_step_ids(call)):
+                history = self.jobs.get(job)
+                if history is None:
+                    continue
+                if isinstance(answer, Accepted) or not isinstance(answer, Refused):
+                    history.acceptor, history.accepted_us = history.acceptor or node, history.accepted_us or at_us
+                elif answer.reason is not Refusal.NOT_ACCEPTED:
+                    history.pending_count -= 1
+        elif isinstance(answer, JobResult) and answer.job in self.jobs:
+            self.jobs[answer.job].replied_us = at_us
+        elif isinstance(call, (CancelJob, RetryDeadLetter)) and answer == ActionResult(True) and call.job in self.jobs:
+            history = self.jobs[call.job]
+            if isinstance(call, CancelJob):
+                history.cancelled_us = at_us
+            else:
+                history.revived_us = since_us  # the job may already have run when the reply arrives
+        elif isinstance(call, DiscardDeadLetter) and answer == ActionResult(True) and call.job in self.jobs:
+            self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
+
+    def _on_job_finished(self, node: SimNode, event: JobFinished, at_us: int) -> None:
+        history = self.jobs.get(event.job)
+        if history is not None:
+            history.finishes.append(ObservedFinish(event, node, at_us))
+            self.finished_in_step.append(history)
+
+    # --- runs -----------------------------------------------------------------------------------------------------
+
+    def get_or_create(self, run: Run, node: SimNode) -> JobHistory | None:
+        """Return the history of a starting run's job, or None if no call or schedule explains the job."""
+        history = self.jobs.get(run.job)
+        if history is not None:
+            return history
+        header, number = run.header, run.number
+        # the occurrence number may have been lost with the damaged data
+        if not number and self._coverage["journal damaged"]:
+            number = self._occurrences.get(header.task, {}).get(run.job, 0)
+        parent = NO_JOB
+        if not number or run.job != occurrence_id(header.task, number):
+            broadcast = self._find_broadcast(run, node)
+            if broadcast is None:
+                return None
+            parent = broadcast
+        history = self.jobs[run.job] = JobHistory(run.job, header.task, header.scope, parent, number)
+        if parent and number and parent not in self.jobs:
+            self.jobs[parent] = JobHistory(parent, header.task, header.scope, number=number)
+        return history
+
+    def _find_broadcast(self, run: Run, node: SimNode) -> JobId | None:
+        """Return the id of the broadcast that a run is a child job of, or None.
+
+        A revived child job may run on a different member than the one it was created for.
+        """
+        task, number = run.header.task, run.number
+        broadcasts = [history.job for history in reversed(self.broadcasts.get(task, []))]
+        if number:
+            broadcasts.insert(0, occurrence_id(task, number))
+        elif self._coverage["journal damaged"]:  # the occurrence number may have been lost with the damaged data
+            broadcasts += self._occurrences.get(task, {})
+        self._members[node.incarnation.node] = None
+        members = [node.incarnation.node]
+        if run.job in self.revived:
+            members += self._members
+            broadcasts += [history.job for history in self.jobs.values() if history.task == task and history.number]
+        for member in members:
+            for broadcast in broadcasts:
+                if child_job_id(broadcast, member) == run.job:
+                    return broadcast
+        return None
+
+    def record_run_start(
+        self, history: JobHistory, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
+    ) -> None:
+        history.runs.append(ObservedRun(run, node, at_us, primaries))
+
+    def record_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
+        history = self.jobs.get(run.job)
+        for run_record in reversed(history.runs if history is not None else []):
+            if run_record.run is run and run_record.node is node:
+                run_record.ended_us, run_record.report = at_us, report
+                return
+
+    def backups(self, history: JobHistory) -> int:
+        """Return the number of backups that a job requires."""
+        requested = self._specs[history.task].backups
+        return self._backups if requested is None else requested
+
+    def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
+        """Record the job completions that a node's journal has stored for its own shards."""
+        assert node.disk is not None
+        for persist in persists:
+            for step in persist.ops:
+                if not isinstance(step, AppendToSegment) or not node.disk.is_primary(step.segment):
+                    continue
+                for entry in step.entries:
+                    for job in entry.jobs if isinstance(entry, Done) else ():
+                        if job in self.jobs:
+                            self.jobs[job].recorded_us = at_us
+
+    def enqueued_jobs(self) -> Iterator[JobHistory]:
+        """Return the jobs that a caller enqueued, which excludes occurrences and child jobs."""
+        return (history for history in self.jobs.values() if history.enqueues)
+
+
+def _step_ids(call: Enqueue) -> list[JobId]:
+    """Return the job ids of a workflow's steps, or an empty list if the call is not for a workflow."""
+    return [step_id(call.jobs[0][0], new_step.step.number) for new_step in call.steps]
+
+
+def runs_again(report: RunReport | None) -> bool:
+    """Return whether a report requests another run, by a retry or a snooze."""
+    return report is not None and report.disposition in (Disposition.RETRY, Disposition.SNOOZE)

@@ -1,0 +1,175 @@
+"""Checks concurrency limits, strict ordering and rate limits (P3).
+
+Concurrency is measured by what executors actually run. A node that was declared dead or cut off keeps running its jobs
+until it notices, and each side of a partition has its own permits, so those faults are exemptions. A death alone is not
+an exemption: the dead node's runs are over, and the next owner knows what the other nodes run.
+
+Rate limits are checked when the owner of the delayed shard assigns a job. The actual start is too imprecise, because
+the job must first travel to its worker and may wait there.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from ...codec.matching import read_param
+from ...core.schema.constraints import LimitSpec
+from ...core.schema.entries import Assigned, Unassigned
+from ...core.schema.ids import JobId
+from ...core.schema.values import Run, RunReport, TaskSpec
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, TraceStep
+from .fault_history import FaultHistory
+from .job_history import JobHistories, runs_again
+from .runs import fault_window_us
+
+_SLACK = 1.1
+"""The tolerance factor for rate limits, which allows for clock drift and network delay."""
+
+
+@dataclass(slots=True)
+class _LimitUsage:
+    """The usage of one limit, or of one argument value of a per-argument limit.
+
+    Attributes:
+        runs: The start time of each active run.
+        awaiting_retry: The time at which the last attempt ended, for each job that waits for a retry.
+        assigned: The time and the job of each recent assignment.
+        started: The jobs that have started since their last assignment.
+    """
+
+    limit: LimitSpec
+    runs: dict[tuple[JobId, SimNode], int] = field(default_factory=dict[tuple[JobId, SimNode], int])
+    awaiting_retry: dict[JobId, int] = field(default_factory=dict[JobId, int])
+    assigned: deque[tuple[int, JobId]] = field(default_factory=deque[tuple[int, JobId]])
+    started: set[JobId] = field(default_factory=set[JobId])
+
+
+def _holds_permit(job: JobId, node: SimNode) -> bool:
+    """Whether a run counts against its limits. The one that does not is a thread whose process has to exit."""
+    return not (node.has_exited or (node.observed.has_left and node.executor.cannot_interrupt(job)))
+
+
+class LimitChecker:
+    """A checker that verifies the concurrency limits and rate limits of tasks."""
+
+    def __init__(
+        self,
+        specs: Iterable[TaskSpec],
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        scenario: Scenario,
+        coverage: Counter[str],
+    ) -> None:
+        self._limits = {spec.name: spec.limits for spec in specs if spec.limits}
+        self._histories = histories
+        self._fault_history = fault_history
+        self._fault_window_us = fault_window_us(scenario)
+        self._coverage = coverage
+        self._usages: dict[tuple[str, bytes], _LimitUsage] = {}
+
+    def _get_usages(self, task: str, params: bytes) -> list[_LimitUsage]:
+        found: list[_LimitUsage] = []
+        for limit in self._limits.get(task, ()):
+            value = (read_param(params, limit.by) or b"") if limit.by else b""
+            found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
+        return found
+
+    def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
+        """Check that a starting run has a permit and does not overtake an earlier job.
+
+        Raises:
+            InvariantViolation: The run exceeds a concurrency limit or breaks strict ordering.
+        """
+        for usage in self._get_usages(run.header.task, run.params):
+            usage.runs = {key: since for key, since in usage.runs.items() if _holds_permit(*key)}
+            usage.awaiting_retry.pop(run.job, None)
+            usage.started.add(run.job)
+            usage.runs[run.job, node] = at_us
+            limit = usage.limit
+            if limit.running and len(usage.runs) > limit.running:
+                self._require_exemption(
+                    usage, f"{len(usage.runs)} jobs run concurrently under limit {limit.name}", run.job
+                )
+            waiting = (
+                [job for job in usage.awaiting_retry if not self._histories.jobs[job].is_finished]
+                if limit.in_order
+                else []
+            )
+            if waiting:
+                self._require_exemption(
+                    usage, f"a job under limit {limit.name} overtook a job that waits for a retry", run.job
+                )
+            self._coverage["limit: all permits taken"] += len(usage.runs) == limit.running
+
+    def _require_exemption(self, usage: _LimitUsage, message: str, job: JobId) -> None:
+        since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
+        fault_history = self._fault_history
+        live_nodes = [node for node in fault_history.processes if not node.has_exited]
+        may_be_lost = fault_history.may_be_lost(1, since_us)  # if so, the next owner cannot know which nodes to query
+        if not (
+            fault_history.find_fault(live_nodes, since_us) or may_be_lost or fault_history.two_owners_at_us >= since_us
+        ):
+            raise InvariantViolation(f"P3: {message}", job)
+        self._coverage["exempt: concurrency limit exceeded"] += 1
+
+    def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
+        """Release the permits of a finished run."""
+        for usage in self._get_usages(run.header.task, run.params):
+            usage.runs.pop((run.job, node), None)
+            if usage.limit.in_order and runs_again(report):
+                usage.awaiting_retry[run.job] = at_us
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Check the assignments that the owner of the delayed shard made in this step.
+
+        Raises:
+            InvariantViolation: The assignments exceed a rate limit.
+        """
+        for name, entry in step.entries:
+            if name != "delayed":
+                continue
+            if isinstance(entry, Unassigned):
+                self._forget_assignments(entry.jobs)
+            elif isinstance(entry, Assigned):
+                self._on_assigned(entry.jobs, step.at_us)
+
+    def _forget_assignments(self, jobs: Sequence[JobId]) -> None:
+        for usage in self._usages.values():
+            if usage.limit.starts:
+                usage.assigned = deque(assignment for assignment in usage.assigned if assignment[1] not in jobs)
+
+    def _on_assigned(self, jobs: Sequence[JobId], at_us: int) -> None:
+        for job in jobs:
+            history = self._histories.jobs.get(job)
+            for usage in (
+                self._get_usages(history.task, history.enqueues[0].params) if history and history.enqueues else ()
+            ):
+                limit = usage.limit
+                if not limit.starts:
+                    continue
+                if job not in usage.started:  # the previous owner died before its assignment reached another node
+                    usage.assigned = deque(assignment for assignment in usage.assigned if assignment[1] != job)
+                usage.started.discard(job)
+                usage.assigned.append((at_us, job))
+                while usage.assigned[0][0] < at_us - limit.per_ms * 1000 / _SLACK:
+                    usage.assigned.popleft()
+                self._coverage["limit: rate-limited start"] += 1
+                if len(usage.assigned) > limit.starts + limit.burst - 1 and self._are_starts_known(
+                    usage.assigned[0][0]
+                ):
+                    raise InvariantViolation(
+                        f"P3: {len(usage.assigned)} starts under limit {limit.name} within {limit.per_ms} ms", job
+                    )
+
+    def _are_starts_known(self, since_us: int) -> bool:
+        """Return whether the owner can know of every start since `since_us`.
+
+        In seed 92530013 it could not, because a power cut destroyed the tail of the only journal.
+        """
+        return self._fault_history.two_owners_at_us < since_us and not self._fault_history.disk_history.lost_since(
+            since_us
+        )

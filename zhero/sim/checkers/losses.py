@@ -1,0 +1,169 @@
+"""Checks that every accepted job finishes once all faults are healed (P1, P6).
+
+An unfinished job is either still stored on a node, where it must finish, or it is lost. A loss is exempt only if the
+primary and all backups may have died before new replicas were made (see `FaultHistory.may_be_lost`). A job whose task
+no live member can run is allowed to wait forever.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from ...core.jobs.shard import Shard
+from ...core.schema.ids import JobId
+from ...core.schema.values import JobState
+from ..processes.node import SimNode
+from ..trace import InvariantViolation
+from .fault_history import REPAIR_US, FaultHistory
+from .job_history import JobHistories, JobHistory
+
+
+class LossChecker:
+    """A checker that verifies that no accepted job is lost or stuck (P1, P6)."""
+
+    def __init__(self, histories: JobHistories, fault_history: FaultHistory, coverage: Counter[str]) -> None:
+        self._histories = histories
+        self._fault_history = fault_history
+        self._coverage = coverage
+
+    def find_unfinished(self, live_nodes: list[SimNode]) -> JobHistory | JobId | None:
+        """Return a job that can and must still finish, or None if there is none."""
+        for history in self._unfinished():
+            primary = self._find_primary(live_nodes, history.job)
+            if primary is None:
+                if self._awaits_takeover(live_nodes, history.job):
+                    return history
+                continue
+            if self._is_dead_again(primary, history):
+                continue
+            if self._can_progress(live_nodes, primary, history.job):
+                return history
+        return next(self._leftover_jobs(live_nodes), None)
+
+    def count_unfinished(self) -> int:
+        """Return the number of accepted jobs that have not finished."""
+        return sum(1 for _ in self._unfinished())
+
+    def check(self, live_nodes: list[SimNode]) -> None:
+        """Check that every accepted job has finished or has an exemption.
+
+        Raises:
+            InvariantViolation: A job is lost or never finishes.
+        """
+        for history in self._unfinished():
+            primary = self._find_primary(live_nodes, history.job)
+            if primary is None:
+                self._on_lost(history)
+            elif self._is_dead_again(primary, history):
+                self._coverage["exempt: revival lost"] += 1
+            elif self._can_progress(live_nodes, primary, history.job):
+                raise InvariantViolation(f"P1: the job never finished on {primary.address}", history.job)
+            else:
+                self._coverage["job of a removed task"] += 1
+        for job in self._leftover_jobs(live_nodes):
+            raise InvariantViolation("P6: a runnable job is left over and never finishes", job)
+
+    def may_be_lost(self, history: JobHistory) -> bool:
+        """Return whether every node or disk that stored the job may be gone."""
+        backups = self._histories.backups(history)
+        disk_history = self._fault_history.disk_history
+        if not disk_history.all_have_journals:
+            return self._fault_history.may_be_lost(backups, history.stored_since_us)
+        damaged = disk_history.addresses_that_may_have_lost(history)
+        return bool(damaged) and (
+            len(damaged) > backups or self._fault_history.may_be_lost(backups, history.stored_since_us)
+        )
+
+    def _on_lost(self, history: JobHistory) -> None:
+        if history.recorded_us:
+            return  # the job finished, but its primary died before announcing that
+        if self._may_forget_revival(history):  # it became a dead letter again and was evicted by a newer one
+            self._coverage["exempt: revival lost"] += 1
+            return
+        if not self.may_be_lost(history):
+            assert history.acceptor is not None
+            raise InvariantViolation(f"P1: a job accepted by {history.acceptor.address} is lost", history.job)
+        self._coverage["job lost with all its replicas"] += 1
+
+    def _unfinished(self) -> Iterator[JobHistory]:
+        for history in self._histories.enqueued_jobs():
+            flow = self._histories.jobs.get(history.flow, history)
+            if flow is not history and (flow.is_finished or flow.cancelled_us):
+                continue  # the workflow's outcome covers its steps
+            if history.accepted_us and not history.is_finished and not history.cancelled_us:
+                yield history
+
+    def _leftover_jobs(self, live_nodes: list[SimNode]) -> Iterator[JobId]:
+        """Yield the live jobs that a node could run, except occurrences of periodic tasks."""
+        for node in live_nodes:
+            for log in node.engine.shards:
+                for job in list(log.shard.live()):
+                    info = log.shard.info(job)
+                    if info is not None and not info.number and self._can_progress(live_nodes, node, job):
+                        yield job
+
+    def _find_primary(self, live_nodes: list[SimNode], job: JobId) -> SimNode | None:
+        """Return the node that is primary for a live job or dead letter, or None."""
+        return next((node for node in live_nodes if node.engine.shards.find_job(job) is not None), None)
+
+    def _awaits_takeover(self, live_nodes: list[SimNode], job: JobId) -> bool:
+        """Return whether the job is in a replica whose primary has exited, so that a takeover will follow."""
+        primaries = {node.incarnation for node in live_nodes}
+        replicas = [(shard_id.primary, replica) for node in live_nodes for shard_id, replica in node.engine.replicas]
+        return any(primary not in primaries and job in replica.shard for primary, replica in replicas)
+
+    def is_stuck(self, live_nodes: list[SimNode], job: JobId) -> bool:
+        """Return whether the job is still live on its primary although no remaining node can run it."""
+        primary = self._find_primary(live_nodes, job)
+        log = None if primary is None else primary.engine.shards.find_job(job)
+        if primary is None or log is None or log.shard.state(job) is JobState.DEAD:
+            return False
+        return not self._can_progress(live_nodes, primary, job)
+
+    def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
+        """Return whether the job is still a dead letter because its revival was legitimately lost.
+
+        That happens if a former primary revived it, or if the primary died before it replicated the revival.
+        """
+        log = primary.engine.shards.find_job(history.job)
+        dead = log is not None and log.shard.state(history.job) is JobState.DEAD
+        return dead and self._may_forget_revival(history)
+
+    def _may_forget_revival(self, history: JobHistory) -> bool:
+        last_fault_us = max(self._fault_history.two_owners_at_us, self._fault_history.last_death_us())
+        return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
+
+    def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
+        """Return whether a live node is able to advance the job.
+
+        A child job is tied to one member, even after a revival. A broadcast depends on its child jobs.
+        """
+        log = primary.engine.shards.find_job(job)
+        info = None if log is None else log.shard.info(job)
+        if log is None or info is None or _waits_for_others(log.shard, job):
+            return False
+        if info.state is JobState.BROADCAST:
+            children = log.shard.broadcasts[job].pending
+            return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
+        if info.state is JobState.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
+            return info.node is not None and any(node.incarnation.node == info.node.node for node in live_nodes)
+        able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
+        if info.node is None:
+            return bool(able_nodes)
+        targets = [node for node in live_nodes if node.incarnation == info.node]
+        return not targets or targets[0] in able_nodes
+
+
+def _waits_for_others(shard: Shard, job: JobId) -> bool:
+    """Return whether the job is a dormant step of a workflow that has failed or that has another active job."""
+    record = shard.peek_record(job)
+    if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):
+        return False
+    flow = record.header.step.flow
+    if shard.state(flow) is JobState.DEAD:
+        return True
+    others = [
+        step_record for step_job in shard.steps.jobs[flow] if (step_record := shard.peek_record(step_job)) is not None
+    ]
+    return any(not (step_record.is_waiting_step or step_record.is_completed_step) for step_record in others)

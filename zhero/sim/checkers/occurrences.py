@@ -1,0 +1,322 @@
+"""Checks the occurrences of periodic tasks across a cluster (P4).
+
+For a task that runs on one member per occurrence, the occurrence numbers increase without gaps, and an occurrence
+starts only after the previous one has ended and the period has passed. There are three exemptions: an operator action
+(stop, start, cancel or a changed definition), a fault, and a second owner, which exists while two nodes have not met.
+
+A cron task has one occurrence per cron time, numbered by that time. Its occurrences do not start early and do not
+overlap. Cron times that pass during the previous occurrence are skipped. Of the cron times missed while no node could
+run them, only the latest runs. A healthy cluster misses none, and a death may cause misses only during failover.
+
+In the liveness phase, every schedule must start an occurrence within one period plus one run and some slack.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ...core.schema.entries import Imported, ScheduleAdvanced
+from ...core.schema.ids import NO_JOB
+from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
+from ...core.schema.values import Run, TaskSpec
+from ..environment.calendar import SKEW_MAX_MS, next_cron_time, period_ms
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, TraceStep
+from ..workload import SimTask
+from .fault_history import FaultHistory
+from .job_history import JobHistories, JobHistory
+
+_FAULT_WINDOW_US = 12_000_000
+_SLACK_US = 5_000_000
+"""How late an occurrence may start in a healthy cluster that has no other work."""
+_ROUNDING_US = 2_000
+_REPORT_MAX_MS = 1_500
+"""The maximum time until the primary learns that an occurrence has ended."""
+_START_DELAY_MAX_US = 1_500_000
+"""The maximum time from the due time to the start of an occurrence in a healthy cluster."""
+_FAILOVER_MAX_MS = 12_000
+"""The maximum time for which schedules have no owner after a death."""
+_DUE_ERROR_MAX_US = 500_000
+"""The maximum error when a new owner converts due times to its own clock, caused by heartbeat latency."""
+
+
+@dataclass(slots=True)
+class _OccurrenceSeries:
+    """The latest occurrence of one periodic task.
+
+    Attributes:
+        number: The number of the latest occurrence.
+        history: The history of the latest occurrence.
+        started_us: The start time of its first run.
+        last_run_us: The last time that any occurrence started a run. This may be an older occurrence, because a
+            schedule that loses its last number in a power cut resumes from an earlier number.
+        touched_us: The last time that an operator changed the schedule.
+        creator: The address of the process that created the latest occurrence, or "" if it has since restarted.
+        merged_number: The occurrence number of another schedule for the task that the creator has imported.
+    """
+
+    number: int = 0
+    history: JobHistory | None = None
+    started_us: int = 0
+    last_run_us: int = 0
+    touched_us: int = -1
+    creator: str = ""
+    merged_number: int = 0
+
+
+class OccurrenceChecker:
+    """A checker that verifies the numbering and timing of periodic tasks (P4)."""
+
+    def __init__(
+        self,
+        sim_tasks: Iterable[SimTask],
+        backups: int,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        scenario: Scenario,
+        coverage: Counter[str],
+    ) -> None:
+        self._backups = backups  # the number of replicas of a schedule
+        self._due_times: dict[str, tuple[int, int]] = {}  # task -> occurrence number and due time at the last blackout
+        self._blackout_at_us = 0
+        self._defined: dict[str, dict[str, TaskSpec]] = {}  # address -> its task definitions
+        self._sim_tasks = {sim_task.spec.name: sim_task for sim_task in sim_tasks if sim_task.spec.is_periodic}
+        self._histories = histories
+        self._fault_history = fault_history
+        self._drift_ppm = scenario.drift_ppm
+        self._coverage = coverage
+        self._series = {task: _OccurrenceSeries() for task in self._sim_tasks}
+
+    def after_step(self, step: TraceStep) -> None:
+        """Record operator actions on schedules, and merges of two schedules for one task."""
+        self._record_merges(step)
+        if step.method == "define":
+            self._touch(self._changed_tasks(step), step.at_us)
+        for _, call in step.calls:
+            if isinstance(call, (StopTask, StartTask, Enqueue)) and call.task in self._series:
+                self._touch([call.task], step.at_us)
+            elif isinstance(call, PauseJobs) and call.task in self._series:
+                self._touch([call.task], step.at_us + 1000 * call.for_ms)
+            elif isinstance(call, CancelJob):
+                history = self._histories.jobs.get(call.job)
+                if history is None:
+                    self._touch(self._series, step.at_us)  # the id may belong to a future occurrence
+                elif history.number:
+                    self._touch([history.task], step.at_us)
+
+    def _record_merges(self, step: TraceStep) -> None:
+        """Record when the owner imports a second schedule for a task. The higher occurrence number wins.
+
+        In seed 91270174, such a schedule arrived from a replica 15 s after a restart.
+        """
+        for series in self._series.values() if step.method == "recovered" else ():
+            if series.creator == step.node:
+                series.creator = ""
+        for _, entry in step.entries:
+            if isinstance(entry, ScheduleAdvanced) and entry.header.task in self._series:
+                self._series[entry.header.task].creator = step.node
+            for schedule in entry.chunk.schedules if isinstance(entry, Imported) else ():
+                if schedule.task in self._series and self._series[schedule.task].creator == step.node:
+                    self._series[schedule.task].merged_number = schedule.number
+
+    def _changed_tasks(self, step: TraceStep) -> Iterable[str]:
+        """Return the tasks whose definitions may have changed in a "define" step.
+
+        A node that restarts from its journal with identical definitions changes nothing.
+        """
+        before, now = self._defined.get(step.node, {}), {spec.name: spec for spec in step.argument}
+        self._defined[step.node] = now
+        if not self._fault_history.disk_history.all_have_journals or not before:
+            return self._series
+        return [task for task in self._series if before.get(task) != now.get(task)]
+
+    def _touch(self, tasks: Iterable[str], at_us: int) -> None:
+        for task in tasks:
+            self._series[task].touched_us = max(self._series[task].touched_us, at_us)
+
+    def on_run_start(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> None:
+        """Check the first run of each occurrence against the previous occurrence.
+
+        Raises:
+            InvariantViolation: The occurrence is early, overlaps, repeats or follows a gap, without an exemption.
+        """
+        series = self._series.get(history.task)
+        if series is None or not history.number or history.parent != NO_JOB:
+            return
+        series.last_run_us = at_us
+        if len(history.runs) > 1:
+            # the schedule resumed from an earlier number and has reached this one again
+            if history.number > series.number:
+                series.number, series.history, series.started_us = history.number, history, at_us
+            return
+        self._coverage["occurrence"] += 1
+        if self._spec(history.task).cron:
+            reason = self._find_cron_objection(series, history, node, at_us)
+        else:
+            reason = self._find_objection(series, history, at_us)
+        touched_us = max(series.touched_us, self._fault_history.two_owners_at_us)
+        if reason and touched_us < series.started_us - _SLACK_US and not self._may_be_forgotten():
+            exemption = self._fault_history.find_any_fault(series.started_us - _FAULT_WINDOW_US)
+            if not exemption:
+                raise InvariantViolation(f"P4: {reason} on {node.address}, without any fault", run.job, history.task)
+            if self._backups and self._fault_history.only_clean_blackouts(series.started_us - _FAULT_WINDOW_US):
+                raise InvariantViolation(
+                    f"P4: {reason} on {node.address}, with all journals intact", run.job, history.task
+                )
+            self._coverage["exempt: irregular occurrence"] += 1
+        series.number, series.history, series.started_us = history.number, history, at_us
+
+    def _may_be_forgotten(self) -> bool:
+        """Return whether a schedule without backups may have been lost with its owner.
+
+        The next owner then numbers occurrences by a different clock, while slow workers still start the old owner's
+        assignments.
+        """
+        return not self._backups and any(
+            process.has_exited and (process.was_killed or process.observed.missed_deadline)
+            for process in self._fault_history.processes
+        )
+
+    def on_blackout(self, nodes: list[SimNode], at_us: int) -> None:
+        """Record the due time of each schedule just before a clean blackout."""
+        self._due_times, self._blackout_at_us = {}, at_us
+        for node in nodes:
+            delayed = node.engine.shards.delayed
+            if delayed is not None and node.disk is not None:
+                for task, schedule in delayed.shard.schedules.items():
+                    if task in self._series and schedule.is_waiting:
+                        self._due_times[task] = (schedule.number, node.clock.true_us(schedule.due_at_ms))
+
+    def check_due_times(self, node: SimNode) -> None:
+        """Check that no due time has moved later when a new owner resumes the schedules after a blackout.
+
+        Raises:
+            InvariantViolation: An occurrence was postponed.
+        """
+        if not self._due_times or node.started_at_us < self._blackout_at_us:
+            return
+        delayed = node.engine.shards.delayed
+        if delayed is None or delayed.is_frozen:
+            return
+        due_times, self._due_times = self._due_times, {}
+        if not self._fault_history.only_clean_blackouts(self._blackout_at_us - _FAULT_WINDOW_US):
+            return
+        for task, (number, due_us) in due_times.items():
+            schedule = delayed.shard.schedules.get(task)
+            if (
+                schedule is None
+                or schedule.number != number
+                or self._series[task].touched_us >= self._blackout_at_us - _ROUNDING_US
+            ):
+                continue
+            self._coverage["due time kept over a blackout"] += 1
+            max_us = due_us + _DUE_ERROR_MAX_US + 2 * self._drift_ppm * node.clock.elapsed_us() // 1_000_000
+            if schedule.is_waiting and node.clock.true_us(schedule.due_at_ms) > max_us:
+                raise InvariantViolation(f"P4: occurrence {number + 1} was due at {due_us} us but was postponed", task)
+
+    def _find_objection(self, series: _OccurrenceSeries, history: JobHistory, at_us: int) -> str:
+        number, last = history.number, series.history
+        if last is None:
+            return ""
+        if number <= series.number:
+            return f"occurrence {number} started after {series.number}"
+        if number not in (series.number + 1, series.merged_number + 1):
+            return f"occurrence {number} directly follows {series.number}"
+        run_record = [candidate for candidate in last.runs if candidate.run.number][
+            -1
+        ]  # a run after a revival does not count as an occurrence
+        if not run_record.ended_us:
+            return f"occurrence {number} started while {series.number} was running"
+        spec = self._spec(history.task)
+        period_us = spec.frequency_ms * 1_000_000_000 // (1_000_000 + self._drift_ppm) - _ROUNDING_US
+        if not spec.fixed_rate and at_us - run_record.ended_us < period_us:
+            return f"occurrence {number} started only {(at_us - run_record.ended_us) // 1000} ms after {series.number} ended"
+        return ""
+
+    def _find_cron_objection(self, series: _OccurrenceSeries, history: JobHistory, node: SimNode, at_us: int) -> str:
+        self._coverage["cron occurrence"] += 1
+        cron_time_ms, last, spec = history.number, series.history, self._spec(history.task)
+        wall_ms = node.wall_clock_ms()
+        if cron_time_ms > wall_ms + 2 * SKEW_MAX_MS:
+            raise InvariantViolation(
+                f"P4: occurrence {cron_time_ms} started {cron_time_ms - wall_ms} ms early", history.task
+            )
+        if last is None:
+            return ""
+        if cron_time_ms <= series.number:
+            return f"occurrence {cron_time_ms} started after {series.number}"
+        ended_us = last.runs[-1].ended_us
+        if not ended_us:
+            return f"occurrence {cron_time_ms} started while {series.number} was running"
+        # Find the first cron time after the owner must have learned that the previous occurrence had ended.
+        from_ms = wall_ms - (at_us - ended_us) // 1000 + _REPORT_MAX_MS
+        skipped_ms = next_cron_time(spec.cron, series.number)
+        while skipped_ms < min(cron_time_ms, from_ms):
+            skipped_ms = next_cron_time(spec.cron, skipped_ms)
+        due_us = at_us - (wall_ms - skipped_ms - spec.jitter_ms) * 1000
+        if skipped_ms == cron_time_ms or spec.max_late_ms or not self._cluster_was_available(due_us):
+            return ""
+        self._coverage["cron time skipped"] += 1
+        # Only the latest missed cron time runs, so a skip is valid if no node could start an occurrence since.
+        died_ms = wall_ms - (at_us - self._fault_history.last_death_us()) // 1000
+        only_deaths = self._fault_history.only_repaired_deaths(node, series.started_us - _FAULT_WINDOW_US)
+        is_touched = series.touched_us >= series.started_us - _SLACK_US
+        if only_deaths and not is_touched and skipped_ms > died_ms + _FAILOVER_MAX_MS:
+            raise InvariantViolation(f"P4: cron time {skipped_ms} was skipped long after a failover", history.task)
+        return f"cron time {skipped_ms} was skipped after occurrence {series.number}"
+
+    def _cluster_was_available(self, due_us: int) -> bool:
+        """Return whether the cluster could start a job due at `due_us`: a node was up, and no live node was stalled."""
+        processes = self._fault_history.processes
+        return all(process.loop.ran_between(due_us, due_us) for process in processes if not process.has_exited) and any(
+            process.started_at_us + _SLACK_US <= due_us
+            and (not process.has_exited or due_us + _START_DELAY_MAX_US < process.exited_at_us)
+            for process in processes
+        )
+
+    def _spec(self, task: str) -> TaskSpec:
+        return self._sim_tasks[task].spec
+
+    # --- liveness -----------------------------------------------------------------------------------------------------
+
+    def max_wait_us(self) -> int:
+        """Return the time within which every schedule of an otherwise idle cluster must start an occurrence."""
+        durations_us = [
+            1000
+            * (_max_interval_ms(sim_task.spec) + (sim_task.retries + 1) * (sim_task.run_ms[1] + sim_task.backoff_ms[1]))
+            for sim_task in self._sim_tasks.values()
+        ]
+        return max(durations_us, default=0) + _SLACK_US
+
+    def check_all_continue(self, live_nodes: list[SimNode], since_us: int) -> None:
+        """Check that every schedule exists on one owner and has started a run since `since_us`.
+
+        Raises:
+            InvariantViolation: A schedule is lost, is duplicated, or has stopped by itself.
+        """
+        owners = [node for node in live_nodes if any(True for log in node.engine.shards if log.shard.schedules)]
+        if len(owners) > 1:
+            raise InvariantViolation(f"P6: several nodes own schedules: {', '.join(node.address for node in owners)}")
+        schedules = {
+            task: schedule
+            for node in owners
+            for log in node.engine.shards
+            for task, schedule in log.shard.schedules.items()
+        }
+        for task, series in self._series.items():
+            able_nodes = [node for node in live_nodes if task in node.observed.specs]
+            if not able_nodes:
+                continue
+            if task not in schedules:
+                raise InvariantViolation("P4: a schedule is lost", task)
+            can_run = any(node.observed.capacity for node in able_nodes) and self._spec(task).scope == "any"
+            if can_run and not schedules[task].stopped and series.last_run_us < since_us:
+                raise InvariantViolation("P4: a periodic task has stopped running in a healthy cluster", task)
+
+
+def _max_interval_ms(spec: TaskSpec) -> int:
+    """Return the maximum time between two occurrences of a task whose runs take no time."""
+    return 2 * period_ms(spec) + spec.jitter_ms if spec.cron else spec.frequency_ms

@@ -1,0 +1,114 @@
+"""Checks the preconditions that a primary must wait for before it accepts or starts a job.
+
+A primary must not accept or start a job that has no replica (P1), and must not start a job while its own membership is
+unconfirmed (P2). Breaking these rules rarely causes visible harm: a job is lost only if the primary dies at that
+moment, and runs twice only if peers have declared the primary dead. This checker therefore flags the action itself, and
+does not wait for its consequences.
+"""
+
+from __future__ import annotations
+
+from ...core.schema.effects import Emit, Start
+from ...core.schema.entries import Imported, Orphaned
+from ...core.schema.events import DeathCause, PeerDied, PeerJoined
+from ...core.schema.messages import AssignJobs, Frame
+from ...core.schema.requests import Accepted
+from ...core.schema.values import Run
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, TraceStep
+from .fault_history import FaultHistory
+from .job_history import JobHistories, JobHistory
+from .runs import fault_window_us
+
+
+class PreconditionChecker:
+    """A checker that verifies that primaries do not accept, start or abandon jobs prematurely."""
+
+    def __init__(self, histories: JobHistories, fault_history: FaultHistory, scenario: Scenario) -> None:
+        self._histories = histories
+        self._fault_history = fault_history
+        self._fault_window_us = fault_window_us(scenario)
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Check that a node starts no job from its own shards while its membership is unconfirmed.
+
+        Raises:
+            InvariantViolation: The node started such a job.
+        """
+        if not node.observed.is_unconfirmed:
+            return
+        numbered = step.argument.reliable if isinstance(step.argument, Frame) else ()
+        if any(isinstance(message, AssignJobs) for message in numbered):
+            return  # another primary assigned the job, so that primary still considers this node a member
+        for effect in step.effects:
+            for run in effect.runs if isinstance(effect, Start) else ():
+                primary = node.engine.shards.find_job(run.job)
+                if primary is not None and not primary.is_frozen:
+                    raise InvariantViolation(
+                        f"P2: {node.address} started a job while its membership was unconfirmed", run.job
+                    )
+
+    def check_orphans(self, node: SimNode, step: TraceStep) -> None:
+        """Check that a primary does not abandon a run on a worker that has merely rejoined.
+
+        Raises:
+            InvariantViolation: The worker continues as a new incarnation, and this primary never declared it dead.
+        """
+        killed = [job for _, entry in step.entries if isinstance(entry, Orphaned) for job in entry.killed]
+        if not killed or any(isinstance(entry, Imported) for _, entry in step.entries):
+            return
+        events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
+        if any(isinstance(event, PeerDied) and event.cause is not DeathCause.REPLACED for event in events):
+            return
+        joined = {event.member.incarnation for event in events if isinstance(event, PeerJoined)}
+        for history in filter(None, map(self._histories.jobs.get, killed)):
+            if history.runs and all(run_record.node.incarnation in joined for run_record in history.runs):
+                raise InvariantViolation(
+                    f"P2: {node.address} abandoned a run on a worker that is still a member", history.job
+                )
+
+    def on_run_start(self, history: JobHistory, run: Run, primaries: list[SimNode], at_us: int) -> None:
+        """Check that a job is replicated before its first run. Call this before the run is recorded.
+
+        Raises:
+            InvariantViolation: Only the primary has the job, although backups have long been available.
+        """
+        if len(primaries) == 1 and self._lacks_replica(history, primaries[0], at_us):
+            raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
+
+    def on_accepted(self, node: SimNode, answer: Accepted, at_us: int) -> None:
+        """Check that a job is replicated before it is accepted. Of a batch, only the last job is checked.
+
+        Raises:
+            InvariantViolation: Only the primary has the job, although backups have long been available.
+        """
+        history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
+        if history is None or len(history.enqueues) != 1 or node.engine.shards.find_job(history.job) is None:
+            return
+        if self._lacks_replica(history, node, at_us):
+            raise InvariantViolation(f"P1: {node.address} accepted a job before it was replicated", history.job)
+
+    def _lacks_replica(self, history: JobHistory, primary: SimNode, at_us: int) -> bool:
+        """Return whether a job that has never run exists only on its primary, with no exemption."""
+        if history.runs or history.parent or not self._histories.backups(history):
+            return False
+        live_nodes = [process for process in self._fault_history.processes if not process.has_exited]
+        if any(history.job in replica.shard for process in live_nodes for _, replica in process.engine.replicas):
+            return False
+        since_us = at_us - self._fault_window_us
+        is_stable = all(
+            0 <= process.joined_at_us < since_us and not process.observed.is_leaving for process in live_nodes
+        )
+        if len(live_nodes) < 2 or not is_stable or self._fault_history.find_any_fault(since_us):
+            return False
+        if self._fault_history.two_owners_at_us >= since_us:
+            return False  # the two owners have not met yet, or met only recently
+        if any(
+            process.observed.missed_deadline and process.observed.left_at_us >= since_us
+            for process in self._fault_history.processes
+        ):
+            return False  # the departed node may have been the backup, and the primary may not know yet
+        known = {status.member.incarnation for status in primary.engine.members(primary.clock.now_ms())}
+        # a primary that knows no peer has no backup to use
+        return any(process.incarnation in known for process in live_nodes if process is not primary)

@@ -1,0 +1,93 @@
+"""Detects two states that no single node can see: a deadlock among primaries, and a job with two primaries.
+
+Each step toward such a state looks correct on its own node, and the consequences may appear minutes later or never.
+This checker therefore inspects all nodes together, four times per second, and looks for:
+
+- A *wait cycle*: restarted primaries each wait for the next one before they resume.
+- A *duplicate primary*: a job is live in two active shards whose primaries know each other.
+
+Either state may exist briefly while messages are in flight. It is a violation if it lasts for `TOLERATED_US` while no
+route is cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...core.schema.ids import JobId, NodeId
+from ..environment.routes import SimRoutes
+from ..processes.node import SimNode
+from ..trace import InvariantViolation
+
+TOLERATED_US = 3_000_000
+CHECK_INTERVAL_US = 250_000
+
+
+class PrimaryChecker:
+    """A checker that detects deadlocked primaries and jobs with two primaries."""
+
+    def __init__(self, routes: SimRoutes) -> None:
+        self._routes = routes
+        self._next_check_us = 0
+        self._since_us: dict[tuple[str, ...], int] = {}
+
+    def check(self, processes: Iterable[SimNode], now_us: int) -> None:
+        """Inspect all nodes, unless the last inspection was less than `CHECK_INTERVAL_US` ago.
+
+        Raises:
+            InvariantViolation: A wait cycle or a duplicate primary has lasted too long.
+        """
+        if now_us < self._next_check_us:
+            return
+        self._next_check_us = now_us + CHECK_INTERVAL_US
+        live_nodes = [node for node in processes if not node.has_exited and node.loop.is_running]
+        if self._routes.cuts or len(live_nodes) < 2:
+            self._since_us.clear()
+            return
+        found: dict[tuple[str, ...], JobId | None] = {}
+        cycle = _find_wait_cycle(live_nodes)
+        if cycle:
+            found["P6: primaries wait for each other:", *cycle] = None
+        found |= _find_duplicate_primaries(live_nodes)
+        self._since_us = {finding: self._since_us.get(finding, now_us) for finding in found}
+        for finding, since_us in self._since_us.items():
+            if now_us - since_us >= TOLERATED_US:
+                jobs = [job for job in (found[finding],) if job is not None]
+                raise InvariantViolation(f"{' '.join(finding)}, since {since_us / 1000:.0f} ms", *jobs)
+
+
+def _find_wait_cycle(live_nodes: list[SimNode]) -> list[str]:
+    """Return the addresses of primaries that wait for each other in a cycle, or an empty list."""
+    addresses = {node.incarnation.node: node.address for node in live_nodes}
+    waits: dict[NodeId, list[NodeId]] = {}
+    for node in live_nodes:
+        for waiter, awaited in node.engine.wait_edges():
+            if waiter in addresses and awaited in addresses and waiter != awaited:
+                waits.setdefault(waiter, []).append(awaited)
+    for first in waits:
+        path = [first]
+        while (awaited_ids := waits.get(path[-1])) is not None:
+            if awaited_ids[0] in path:
+                return sorted(addresses[node_id] for node_id in path[path.index(awaited_ids[0]) :])
+            path.append(awaited_ids[0])
+    return []
+
+
+def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...], JobId | None]:
+    """Return each pair of nodes that are both primary for one job, with an example of such a job."""
+    primaries: dict[JobId, SimNode] = {}
+    found: dict[tuple[str, ...], JobId | None] = {}
+    for node in live_nodes:
+        for log in node.engine.shards:
+            for job in () if log.is_frozen else log.shard.live():
+                other = primaries.setdefault(job, node)
+                if other is not node and _know_each_other(node, other):
+                    found["P2: a job has two primaries:", *sorted((node.address, other.address))] = job
+    return found
+
+
+def _know_each_other(first: SimNode, second: SimNode) -> bool:
+    return all(
+        peer.incarnation in {status.member.incarnation for status in viewer.engine.members(viewer.clock.now_ms())}
+        for viewer, peer in ((first, second), (second, first))
+    )

@@ -1,0 +1,228 @@
+"""Checks that the replies that callers receive are true (P7).
+
+- A reported success or failure matches the report of a real run. This also holds for each child job of a broadcast.
+- A job is reported as cancelled only if a caller requested that.
+- No node reports an accepted, unfinished job as unknown, unless a fault occurred recently, the reply names members that
+  did not answer, or the node has not met the job's primary.
+- A reply to a cluster-wide query names every listed member that had already exited when the query was made.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container
+
+from ...core.api.gather import CLUSTER_QUERIES
+from ...core.schema.effects import Caller
+from ...core.schema.ids import NO_JOB, JobId, child_job_id
+from ...core.schema.requests import (
+    AbandonRequest,
+    Answer,
+    AwaitResult,
+    Call,
+    CancelJob,
+    ClusterStatus,
+    DiscardDeadLetter,
+    Enqueue,
+    FindJob,
+    JobCounts,
+    JobList,
+    JobResult,
+    Leave,
+    Refusal,
+    Refused,
+    RetryDeadLetter,
+    Stats,
+)
+from ...core.schema.values import Outcome, Status
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, format_value
+from .fault_history import FaultHistory
+from .job_history import JobHistories, JobHistory, PendingCallKey
+from .losses import LossChecker
+
+_SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryDeadLetter, DiscardDeadLetter)
+_FAULT_WINDOW_US = 12_000_000
+_POISON_COUNT = 3
+"""The number of process deaths during a job's runs after which the cluster stops retrying the job."""
+
+
+class ReplyChecker:
+    """A checker that verifies that replies to callers are true and complete (P7)."""
+
+    def __init__(
+        self,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        loss_checker: LossChecker,
+        scenario: Scenario,
+        coverage: Counter[str],
+    ) -> None:
+        self._loss_checker = loss_checker
+        self._histories = histories
+        self._fault_history = fault_history
+        self._scenario = scenario
+        self._coverage = coverage
+        self._exited_members: dict[
+            PendingCallKey, set[str]
+        ] = {}  # pending cluster-wide query -> members that had already exited
+
+    def on_call(self, node: SimNode, caller: Caller, call: Call | AbandonRequest) -> None:
+        """Record which listed members have already exited when a cluster-wide query arrives."""
+        if not isinstance(call, CLUSTER_QUERIES):
+            return
+        known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
+        exited = {
+            process.address
+            for process in self._fault_history.processes
+            if process.has_exited and process.incarnation in known
+        }
+        self._exited_members[node, caller] = exited & self._exited_members.get(
+            (node, caller), exited
+        )  # a client may resend the query
+
+    def on_answer(self, node: SimNode, caller: Caller, call: Call, since_us: int, answer: Answer) -> None:
+        """Check one reply.
+
+        Raises:
+            InvariantViolation: The reply is false or incomplete.
+        """
+        if isinstance(call, CLUSTER_QUERIES):
+            self._coverage["cluster-wide query answered"] += 1
+            self._check_silent(node, caller, answer)
+        if isinstance(call, Enqueue) and isinstance(answer, Refused):
+            self._on_refused(call, answer)
+        elif isinstance(answer, JobResult):
+            self._check_result(answer)
+        elif (
+            isinstance(call, _SINGLE_JOB_CALLS) and isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB
+        ):
+            self._check_unknown(node, call.job, answer.detail, since_us)
+
+    def _check_silent(self, node: SimNode, caller: Caller, answer: Answer) -> None:
+        if isinstance(answer, (JobList, JobCounts, Stats, ClusterStatus)):
+            named: Container[str] = answer.unreachable
+            self._coverage["reply names unresponsive members"] += bool(answer.unreachable)
+        elif isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB:
+            named = answer.detail
+        else:
+            return
+        unnamed = sorted(name for name in self._exited_members.get((node, caller), ()) if name not in named)
+        if unnamed:
+            raise InvariantViolation(f"P7: {node.address} failed to report that {unnamed[0]} did not answer")
+
+    def _on_refused(self, call: Enqueue, answer: Refused) -> None:
+        if answer.reason is not Refusal.NOT_ACCEPTED:
+            self._coverage[f"refused: {answer.reason.value}"] += 1
+            return
+        self._coverage["not accepted"] += 1
+        if self._scenario.calm and not self._scenario.faults:
+            raise InvariantViolation("P7: a job was not accepted in time, without any fault", call.jobs[0][0])
+
+    def _check_unknown(self, node: SimNode, job: JobId, detail: str, since_us: int) -> None:
+        history = self._histories.jobs.get(job)
+        if "did not answer" in detail:
+            return
+        if history is None or not history.accepted_us or history.accepted_us >= since_us:
+            return
+        if history.is_finished or history.cancelled_us or not 0 <= node.joined_at_us <= since_us:
+            return
+        if self._fault_history.two_owners_at_us >= since_us - _FAULT_WINDOW_US or not self._fault_history.knows_primary(
+            node, job, since_us
+        ):
+            return
+        if not self._fault_history.find_any_fault(since_us - _FAULT_WINDOW_US) and not self._loss_checker.may_be_lost(
+            history
+        ):
+            raise InvariantViolation(f"P7: {node.address} reported an accepted, unfinished job as unknown", job)
+
+    def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
+        """Return a message and a job id for a local call that should have a reply by now, or None.
+
+        A caller may keep waiting for a job that has not finished.
+        """
+        for (node, caller), (call, since_us) in self._histories.pending_calls.items():
+            if node not in live_nodes or not isinstance(caller, int) or caller in node.abandoned_calls:
+                continue
+            if isinstance(call, (AwaitResult, CancelJob)):
+                history = self._histories.jobs.get(call.job)
+                if (
+                    history is None
+                    or history.number
+                    or not history.is_finished
+                    or self._loss_checker.is_stuck(live_nodes, call.job)
+                ):
+                    continue
+                return f"P7: call {caller} on {node.address} got no reply although the job has finished", call.job
+            if not isinstance(call, Leave):
+                job = call.jobs[0][0] if isinstance(call, Enqueue) and call.jobs else NO_JOB
+                return (
+                    f"P7: {format_value(call)} (call {caller} on {node.address}) has had no reply since {since_us} us",
+                    job,
+                )
+        return None
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    def _check_result(self, answer: JobResult) -> None:
+        history = self._histories.jobs.get(answer.job)
+        if history is None:
+            return  # a skipped occurrence, which never ran
+        if answer.children is None:
+            self._check_outcome(history, answer.outcome)
+            return
+        if not answer.children and not self._coverage["journal damaged"]:
+            raise InvariantViolation("P5: the result of a broadcast lists no members", answer.job)
+        for child in answer.children:
+            child_history = self._histories.jobs.get(child_job_id(answer.job, child.member.incarnation.node))
+            if child_history is not None:
+                self._check_outcome(child_history, child.outcome)
+            elif child.outcome.status in (Status.SUCCEEDED, Status.FAILED, Status.TIMED_OUT, Status.CRASHED):
+                raise InvariantViolation(
+                    f"P7: {format_value(child)} was reported, but that child job never ran", answer.job
+                )
+
+    def _check_outcome(self, history: JobHistory, outcome: Outcome) -> None:
+        status = outcome.status
+        if history.steps and status in (Status.SUCCEEDED, Status.FAILED):
+            steps = [self._histories.jobs[step] for step in history.steps]
+            is_valid = status is Status.FAILED or all(step.has_succeeded for step in steps)
+        elif status is Status.CANCELLED and history.flow:
+            flow = self._histories.jobs[history.flow]  # a step is cancelled if its workflow is cancelled or fails
+            is_valid = bool(history.cancel_requested_us or flow.cancel_requested_us or flow.is_finished)
+        elif status is Status.CANCELLED:
+            broadcast = self._histories.jobs.get(history.parent, history)
+            was_requested = (
+                history.cancel_requested_us or broadcast.cancel_requested_us or history.job in self._histories.cancelled
+            )
+            is_valid = bool(was_requested) or history.number > 0
+        elif status in (Status.SKIPPED, Status.LOST):
+            is_valid = status is Status.LOST or history.scope == "all"
+        else:
+            is_valid = any(
+                run_record.report is not None and run_record.report.outcome == outcome for run_record in history.runs
+            )
+            is_valid = is_valid or (status is not Status.SUCCEEDED and self._is_poison(history))
+        if not is_valid:
+            raise InvariantViolation(
+                f"P7: {format_value(outcome)} was reported, but no run had that outcome", history.job
+            )
+
+    def _is_poison(self, history: JobHistory) -> bool:
+        """Return whether the cluster may have stopped retrying the job because processes died while running it.
+
+        After a restart, a node cannot know whether an assigned job had started. Every exited process may therefore
+        count, even one that died between the assignment and the start.
+        """
+        since_us = history.enqueues[0].at_us if history.enqueues else history.runs[0].at_us if history.runs else 0
+        exited = [
+            process
+            for process in self._fault_history.processes
+            if process.has_exited and process.exited_at_us >= since_us
+        ]
+        if any(process.disk is not None for process in exited):
+            return len(exited) >= _POISON_COUNT
+        return (
+            sum(run_record.node.has_exited and not run_record.ended_us for run_record in history.runs) >= _POISON_COUNT
+        )

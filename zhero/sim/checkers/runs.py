@@ -1,0 +1,332 @@
+"""Checks every run at the moment that it starts: whether it may run, when, and how often (P2, P3).
+
+- A job never runs if it was not enqueued, was refused, or was confirmed as cancelled.
+- A job runs with the task and arguments that were enqueued, and not before its due time. The primary measures a delay
+  on its own clock, so the delay may be short by the clock drift, and by more if the job moves to another primary.
+- A job starts once, and again only after a retry, a snooze or a revival. Any other start needs an exemption: its worker
+  or one of its primaries was recently killed, stalled, cut off or declared dead. Without an exemption, the fencing
+  token (epoch, attempt) also increases with each run.
+- An at-most-once job has only three exemptions: a disk lost data, a primary restarted from its journal without reaching
+  its peers, or an operator retried the job while it was in doubt.
+- A caller-chosen id, or the id of an at-most-once job, may be reused once it has expired or been evicted.
+- A job finishes once, with the same exemptions as for starts.
+- A retry is caused by the report of the current attempt, never by an older report.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from ...core.limits import PROFILES, Limits
+from ...core.schema.events import JobRetried
+from ...core.schema.values import Run
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, format_value
+from .fault_history import FaultHistory
+from .job_history import JobHistories, JobHistory, ObservedEnqueue, runs_again
+
+TAKEOVER_MAX_US = 8_000_000
+"""The maximum duration of a takeover."""
+_MILLION = 1_000_000
+_ROUNDING_US = 2_000
+
+
+def fault_window_us(scenario: Scenario) -> int:
+    """Return how long a fault can continue to affect runs: the time to detect it plus the time for a takeover."""
+    profile = PROFILES[scenario.profile]
+    return TAKEOVER_MAX_US + 1000 * (profile.silence_ms + profile.ping_ms)
+
+
+class RunChecker:
+    """A checker that verifies that jobs run unaltered, on time and no more often than allowed (P2, P3)."""
+
+    def __init__(
+        self,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        scenario: Scenario,
+        limits: Limits,
+        coverage: Counter[str],
+    ) -> None:
+        self._histories = histories
+        self._limits = limits
+        self._fault_history = fault_history
+        self._drift_ppm = scenario.drift_ppm
+        self._coverage = coverage
+        self._fault_window_us = fault_window_us(scenario)
+
+    def on_run_start(
+        self, history: JobHistory | None, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
+    ) -> None:
+        """Check a starting run. Call this before the run is recorded in the job's history.
+
+        Raises:
+            InvariantViolation: The run must not start, or differs from what was enqueued.
+        """
+        if history is None:
+            raise InvariantViolation("P3: a job started that was never enqueued", run.job)
+        self._check_content(history, run, node)
+        if any(not self._histories.jobs[step].has_succeeded for step in history.needs):
+            raise InvariantViolation("P3: a workflow step started before its dependencies succeeded", run.job)
+        if history.enqueues and not history.pending_count and not history.accepted_us:
+            raise InvariantViolation("P3: a refused job started", run.job)
+        reason = self._find_objection(history, run, node, at_us)
+        if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
+            self._coverage["job repeated after its id expired"] += 1
+        elif reason:
+            if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
+                raise InvariantViolation(f"{reason} on {node.address}, but it may run at most once", run.job)
+            exemption = self.find_exemption(history, [node, *primaries])
+            if not exemption:
+                raise InvariantViolation(f"{reason} on {node.address}, without any fault", run.job)
+            if reason.startswith("P2") and self._last_worker_is_healthy(history):
+                raise InvariantViolation(
+                    f"{reason} on {node.address}, although its previous worker is healthy", run.job
+                )
+            if reason.startswith("P2") and self._is_recorded(history):
+                raise InvariantViolation(
+                    f"{reason} on {node.address}, although a journal had recorded its completion", run.job
+                )
+            self._coverage[f"exempt: {reason.partition(',')[0]}"] += 1
+        if not history.runs and history.acceptor is not None and history.acceptor is not node:
+            self._coverage["job ran elsewhere"] += 1
+
+    def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode]) -> bool:
+        """Return whether a second run of an at-most-once job has an exemption."""
+        last = history.runs[-1]
+        since_us = history.accepted_us or history.runs[0].at_us
+        if history.revival_requested_us > 0 or self._fault_history.disk_history.lost_since(since_us):
+            return True
+        if any(process.has_lost_disk and process.exited_at_us >= since_us for process in self._fault_history.processes):
+            return True  # the failed journal lacks its tail, which recorded the node that continued the job
+        involved = (*primaries, last.node, *last.primaries)
+        restarted = [
+            process
+            for process in involved
+            if process.disk is not None and process.started_at_us > history.stored_since_us
+        ]
+        others = [process for process in self._fault_history.processes if not process.has_exited]
+        return any(
+            self._fault_history.met_at_us(process, other) > last.at_us
+            for process in restarted
+            for other in others
+            if other != process
+        )
+
+    def _last_worker_is_healthy(self, history: JobHistory) -> bool:
+        """Return whether the job's last worker is alive, and the only faults since were isolated deaths of others."""
+        last = history.runs[-1]
+        since_us = min(history.accepted_us or last.at_us, last.at_us) - self._fault_window_us
+        return not last.node.observed.has_left and self._fault_history.only_repaired_deaths(last.node, since_us)
+
+    def _is_recorded(self, history: JobHistory) -> bool:
+        """Return whether a journal stored the job's completion, and the only faults since were clean blackouts."""
+        last, fault_history = history.runs[-1], self._fault_history
+        if not last.ended_us or runs_again(last.report):
+            return False
+        for at_us, was_replied in ((history.replied_us, True), (history.recorded_us, False)):
+            if at_us < last.ended_us or not fault_history.only_clean_blackouts(at_us - self._fault_window_us):
+                continue
+            # If a caller received the result, the backups have it too. Otherwise a node that took over may not.
+            if fault_history.disk_history.last_takeover_us < at_us or (
+                was_replied and self._histories.backups(history)
+            ):
+                return True
+        return False
+
+    def on_job_finished(self, history: JobHistory) -> None:
+        """Check that a job that was just announced as finished had not finished before.
+
+        Raises:
+            InvariantViolation: The job finished twice without an exemption.
+        """
+        if len(history.finishes) < 2:
+            return
+        last, before = history.finishes[-1], history.finishes[-2]
+        if (last.event.attempt, last.event.status) == (before.event.attempt, before.event.status):
+            return  # two nodes that both acted as primary received the same report
+        may_repeat = history.revival_requested_us >= before.at_us or self._was_enqueued_again(history, before.at_us)
+        may_repeat = may_repeat or history.revivals_explain(end.at_us for end in history.finishes)
+        is_occurrence = history.number > 0 or any(run_record.run.number for run_record in history.runs[-1:])
+        may_repeat = may_repeat or (is_occurrence and self._is_schedule_forgotten(history, before.at_us))
+        may_repeat = may_repeat or self._is_id_forgotten(history, before.at_us, last.at_us)
+        # A fault that exempts the second start also exempts the second completion. Look back to the earlier run,
+        # because its report may have arrived after the second start.
+        since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
+        if not may_repeat and not self.find_exemption(history, [last.node, before.node], since_us):
+            raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
+
+    def on_retried(self, node: SimNode, event: JobRetried) -> None:
+        """Check that the failure in a retry event matches the report of that attempt.
+
+        Raises:
+            InvariantViolation: No run with that attempt number ended with that failure.
+        """
+        if any(
+            (event.job, event.attempt) in process.executor.never_started for process in self._fault_history.processes
+        ):
+            return  # the report is about a run that was interrupted before it started, so it has no entry here
+        history = self._histories.jobs.get(event.job)
+        runs = (
+            [run_record for run_record in history.runs if run_record.run.attempt == event.attempt]
+            if history is not None
+            else []
+        )
+        if runs and runs[0].run.number and self._fault_history.two_owners_at_us >= runs[0].at_us:
+            return  # two owners started the same occurrence, and each numbers its attempts independently
+        if runs and all(
+            run_record.report is None or run_record.report.outcome.failure != event.failure for run_record in runs
+        ):
+            message = f"P2: {node.address} applied the report of another run to attempt {event.attempt}"
+            raise InvariantViolation(message, event.job)
+
+    def find_exemption(self, history: JobHistory, others: list[SimNode], min_us: int = 1 << 60) -> str:
+        """Describe a fault that affected a node involved with the job, or return an empty string.
+
+        The search starts shortly before the job's last run, or shortly before `min_us` if that is earlier.
+        """
+        involved = dict.fromkeys([*others, *history.enqueue_nodes])
+        since_us = history.accepted_us
+        if history.runs:
+            last = history.runs[-1]
+            since_us = last.at_us
+            involved.update(dict.fromkeys([last.node, *last.primaries]))
+            if not (last.primaries or history.parent):  # the primary may have died before the run started
+                involved.update(
+                    dict.fromkeys(process for process in self._fault_history.processes if process.has_exited)
+                )
+            observed = last.node.observed
+            # A node that missed its shutdown deadline does not resend lost reports.
+            reported_until_us = observed.left_at_us - (self._fault_window_us if observed.missed_deadline else 0)
+            is_late = last.ended_us >= reported_until_us or history.job in last.node.executor.unreported
+            cut_short = not last.ended_us or (observed.has_left and is_late)
+            if cut_short and (last.node.has_exited or observed.has_left):
+                return f"{last.node.address} exited during the run"
+        if history.parent in self._histories.jobs:
+            involved.update(dict.fromkeys(self._histories.jobs[history.parent].enqueue_nodes))
+        since_us = min(since_us, min_us) - self._fault_window_us
+        if self._fault_history.two_owners_at_us >= since_us and self._fault_history.explains_two_owners(since_us):
+            return "there were two owners"
+        return self._fault_history.find_fault(involved, since_us)
+
+    # --- content of a run ---------------------------------------------------------------------------------------------
+
+    def _check_content(self, history: JobHistory, run: Run, node: SimNode) -> None:
+        header = run.header
+        if run.header.task != history.task:
+            raise InvariantViolation(f"P3: task {history.task} was enqueued, but {header.task} started", run.job)
+        if header.task not in node.observed.specs and not node.observed.changed_at_us:
+            raise InvariantViolation(
+                f"P3: {header.task} started on {node.address}, which does not have that task", run.job
+            )
+        enqueues = self._get_enqueues(history)
+        if enqueues and all(run.params != enqueue.params for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}", run.job
+            )
+        if enqueues and all(header.carried != enqueue.call.carried for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
+            )
+        if enqueues and all(enqueue.call.priority not in (None, header.priority) for enqueue in enqueues):
+            raise InvariantViolation(
+                f"P3: priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
+            )
+        has_earlier_attempts = run.attempt > 1 and not history.runs and history.accepted_us > 0
+        if (
+            has_earlier_attempts
+            and not self._fault_history.find_any_fault(history.accepted_us - self._fault_window_us)
+            and not self._fault_history.has_any_exit
+        ):
+            raise InvariantViolation(f"P2: the first run is attempt {run.attempt}, without any fault", run.job)
+        if run.attempt < 1 or run.tries < 1 or run.tries > run.attempt:
+            raise InvariantViolation(f"P3: inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job)
+
+    def _get_enqueues(self, history: JobHistory) -> list[ObservedEnqueue]:
+        """Return the enqueue calls of a job or, for a child job, those of its broadcast."""
+        parent = self._histories.jobs.get(history.parent)
+        return history.enqueues or (parent.enqueues if parent is not None else [])
+
+    # --- permission to start ------------------------------------------------------------------------------------------
+
+    def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
+        """Return the rule that this start breaks unless it has an exemption, or an empty string."""
+        early_us = self._early_us(history, at_us)
+        if early_us > 0:
+            raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
+        if not history.runs:
+            cancelled = history.cancelled_us and not self._was_enqueued_again(history, history.cancelled_us)
+            return "P7: a job started after its cancellation was confirmed," if cancelled else ""
+        last = history.runs[-1]
+        if history.revival_requested_us >= last.at_us or self._was_enqueued_again(history, last.ended_us or at_us):
+            return ""
+        if history.revivals_explain([*(run_record.at_us for run_record in history.runs), at_us]):
+            return ""
+        if run.number and self._is_schedule_forgotten(history, last.at_us):
+            return ""
+        if not last.ended_us:
+            return "P2: a job started while it was running,"
+        if not runs_again(last.report):
+            return "P2: a job started again after it finished,"
+        if history.cancelled_us > last.at_us:
+            return "P7: a job started again after its cancellation was confirmed,"
+        if (run.epoch, run.attempt) <= last.fence:
+            return f"P2: the fencing token did not increase from {last.fence} to {(run.epoch, run.attempt)},"
+        if at_us - last.ended_us < self._min_duration_us(max(1, last.report.delay_ms if last.report else 0)):
+            return "P3: a job was retried too early,"
+        return ""
+
+    def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
+        """Return whether the job's schedule may have been lost since `at_us`.
+
+        A new schedule derives its occurrence numbers from the clock, so it may repeat one.
+        """
+        if self._fault_history.disk_history.all_have_journals:
+            return False
+        if any(
+            not process.has_exited and 0 <= process.joined_at_us <= at_us for process in self._fault_history.processes
+        ):
+            primaries = [
+                primary for run_record in history.runs if run_record.at_us <= at_us for primary in run_record.primaries
+            ]
+            return not self._histories.backups(history) and all(primary.has_exited for primary in primaries)
+        return True
+
+    def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
+        """Return whether the cluster may have forgotten a deduplicated id, by expiry or eviction.
+
+        A returning primary can then bring the job back.
+        """
+        once = any(run_record.run.header.once for run_record in history.runs)
+        if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
+            return False
+        finished_since_count = sum(
+            1 for item in self._histories.jobs.values() if item.finishes and item.finishes[-1].at_us >= ended_us
+        )
+        return finished_since_count >= self._limits.ids_max_count or at_us - ended_us >= self._min_duration_us(
+            self._limits.id_ttl_ms
+        )
+
+    def _early_us(self, history: JobHistory, at_us: int) -> int:
+        """Return how early a start at `at_us` is, allowing for clock drift. A result of 0 or less means on time."""
+        enqueues = self._get_enqueues(history)
+        early_us = min(
+            (enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms) - at_us for enqueue in enqueues), default=0
+        )
+        # Each new primary converts timestamps to its own clock, using an offset that may be out of date.
+        broadcast = self._histories.jobs.get(history.parent, history)
+        return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION
+
+    def _min_duration_us(self, duration_ms: int) -> int:
+        """Return the shortest true time that any node's clock can measure as `duration_ms`."""
+        return max(0, duration_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDING_US)
+
+    def _was_enqueued_again(self, history: JobHistory, since_us: int) -> bool:
+        """Return whether the id may denote a second job, enqueued after the first one may have been forgotten."""
+        enqueues = self._get_enqueues(history)
+        if len(enqueues) < 2:
+            return False
+        if enqueues[-1].at_us >= since_us - TAKEOVER_MAX_US:
+            return True
+        return not enqueues[0].call.keyed and any(enqueue.node is not enqueues[0].node for enqueue in enqueues)

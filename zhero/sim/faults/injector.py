@@ -1,0 +1,355 @@
+"""Injects process and network faults at random times, as the simulation's `Scenario` specifies.
+
+Each kind of fault is a method that picks its victims, injects the fault once and schedules its end. After the load
+phase, `FaultInjector.heal` ends all faults at once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Protocol
+
+from ...core.limits import STUCK_AFTER_MS
+from ...core.schema.requests import Leave
+from ..environment.network import SimNetwork
+from ..processes.address import SimAddress
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..workload import SimOptions
+
+_NEW_IDENTITY_DELAY_MS = 500
+_FIREWALL_MS = (50, 900)
+"""The range of the time for which a firewall refuses connections."""
+# Two firewall faults closer together than this could legitimately be mistaken for a death.
+_FIREWALL_GAP_US = 5_000_000
+
+
+class FaultTarget(Protocol):
+    """The parts of a simulation that the fault injector needs."""
+
+    rng: Random
+    scenario: Scenario
+    options: SimOptions
+    now_us: int
+    coverage: Counter[str]
+    network: SimNetwork
+    addresses: list[SimAddress]
+
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
+
+    def start_at(self, address: SimAddress) -> SimNode:
+        """Start a new process at an address and return it."""
+        ...
+
+    def end_load_within(self, within_ms: int) -> None:
+        """End the load phase within `within_ms` at the latest."""
+        ...
+
+
+class FaultInjector:
+    """An injector of crashes, stalls and network faults at random times."""
+
+    def __init__(self, simulation: FaultTarget) -> None:
+        self._simulation = simulation
+        self._rng = simulation.rng
+        self._coverage = simulation.coverage
+        self._routes = simulation.network.routes
+        self._active = False
+        self._healed = False
+        self._firewall_at_us = -_FIREWALL_GAP_US  # time of the last firewall fault
+        self._cuts: dict[tuple[str, str], int] = {}  # route -> number of active faults that cut it
+        self._injectors: dict[str, Callable[[], None]] = {
+            "crash": self._crash,
+            "leave": self._leave,
+            "pause": lambda: self._stall_random_node(self._pause),
+            "block": lambda: self._stall_random_node(self._block),
+            "freeze": self._freeze,
+            "cut": self._cut,
+            "one-way cut": self._cut_one_way,
+            "split": self._partition,
+            "bridge": self._bridge,
+            "flap": self._flap,
+            "swizzle": self._swizzle,
+            "loss": self._break_connections,
+            "false hint": self._report_false_disconnect,
+            "firewall": self._firewall,
+            "twin": self._duplicate_identity,
+        }
+
+    def start(self) -> None:
+        """Start injecting faults."""
+        self._active = True
+        for kind, mean_ms in self._simulation.scenario.faults.items():
+            self._schedule_next(kind, mean_ms)
+
+    def stop(self) -> None:
+        """Stop injecting new faults. Active faults last until their scheduled end."""
+        self._active = False
+
+    def heal(self) -> None:
+        """Heal all routes, resume all stalled nodes, and restart the nodes that the cluster needs in order to form."""
+        self._active = False
+        self._healed = True
+        self._cuts.clear()
+        self._routes.heal_all()
+        self._routes.refused.clear()
+        for node in self._live_nodes():
+            node.wake_up()
+        if self._simulation.addresses[0].live_node is None and (self._first_is_seed() or not self._live_nodes()):
+            self._simulation.start_at(self._simulation.addresses[0])
+        if self._simulation.options.limits.majority:
+            for address in self._simulation.addresses[: self._simulation.scenario.nodes]:
+                if address.live_node is None:
+                    self._simulation.start_at(address)
+
+    def on_exit(self, node: SimNode) -> None:
+        """Restart the first node with a new id if it exited because another process has its identity."""
+        first = self._simulation.addresses[0]
+        exited_by_itself = not (node.was_killed or node.observed.is_leaving or node.disk is not None)
+        if self._healed and node is first.node and exited_by_itself and self._first_is_seed():
+            self._call_later_ms(_NEW_IDENTITY_DELAY_MS, lambda: self._restart_with_new_id(first))
+
+    def _first_is_seed(self) -> bool:
+        """Return whether a live node uses the first address as a seed, and so may need it to find the cluster."""
+        first = self._simulation.addresses[0]
+        return any(first.endpoint in address.seeds for address in self._simulation.addresses if address.live_node)
+
+    # --- scheduling ---------------------------------------------------------------------------------------------------
+
+    def _schedule_next(self, kind: str, mean_ms: int) -> None:
+        self._call_later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._inject(kind, mean_ms))
+
+    def _inject(self, kind: str, mean_ms: int) -> None:
+        if self._active:
+            self._injectors[kind]()
+            self._schedule_next(kind, mean_ms)
+
+    def _call_later_ms(self, duration_ms: float, action: Callable[[], None]) -> None:
+        self._simulation.call_later(int(duration_ms * 1000), action)
+
+    def _draw_duration_ms(self) -> int:
+        """Draw the duration of a fault, often close to the time after which a node is declared dead."""
+        rng = self._rng
+        return rng.choice((rng.randint(50, 800), rng.randint(500, 4_000), rng.randint(3_000, 15_000)))
+
+    # --- choosing victims ---------------------------------------------------------------------------------------------
+
+    def _live_nodes(self) -> list[SimNode]:
+        return [node for address in self._simulation.addresses if (node := address.live_node) is not None]
+
+    def _pick_live_address(self) -> SimAddress | None:
+        addresses = [address for address in self._simulation.addresses if address.live_node is not None]
+        return self._rng.choice(addresses) if addresses else None
+
+    def _pick_two_addresses(self) -> tuple[str, str]:
+        first, second = self._rng.sample([address.name for address in self._simulation.addresses], 2)
+        return first, second
+
+    # --- processes ------------------------------------------------------------------------------------------------
+
+    def _crash(self) -> None:
+        address = self._pick_live_address()
+        if address is None or address.live_node is None:
+            return
+        effects_count = self._rng.randint(0, 6) if self._rng.random() < 0.5 else None
+        address.live_node.crash(effects_count)
+        self._coverage["crash"] += 1
+        self._schedule_restart(address)
+
+    def _leave(self) -> None:
+        address = self._pick_live_address()
+        if address is None or address.local_caller is None:
+            return
+        address.local_caller.is_active = False
+        address.local_caller.call(Leave(self._rng.choice((0, 500, 3_000))))
+        self._coverage["leave"] += 1
+        self._schedule_restart(address)
+
+    def _schedule_restart(self, address: SimAddress) -> None:
+        """Usually schedule a restart at the address, after a short or a long delay.
+
+        The last live process is always restarted, because the simulation would otherwise stop.
+        """
+        is_last = all(
+            other_address is address or other_address.live_node is None for other_address in self._simulation.addresses
+        )
+        if self._rng.random() < self._simulation.scenario.restart_probability or is_last:
+            rng = self._rng
+            wait_ms = rng.choice((rng.randint(1, 100), rng.randint(100, 2_000), rng.randint(2_000, 15_000)))
+            self._call_later_ms(wait_ms, lambda: self._restart(address))
+
+    def _restart(self, address: SimAddress) -> None:
+        if self._healed:
+            return
+        if address.live_node is not None:  # the old process has not finished leaving or crashing yet
+            self._call_later_ms(500, lambda: self._restart(address))
+            return
+        self._coverage["restart at the same endpoint"] += 1
+        self._simulation.start_at(address)
+
+    def _restart_with_new_id(self, address: SimAddress) -> None:
+        address.node_id = None
+        self._simulation.start_at(address)
+
+    def _duplicate_identity(self) -> None:
+        """Start a second process with an existing node id, as if a data directory had been copied."""
+        address, empty = (
+            self._pick_live_address(),
+            [address for address in self._simulation.addresses if address.node is None],
+        )
+        if address is None or address.live_node is None or not empty:
+            return
+        self._coverage["two processes with one id"] += 1
+        twin = self._rng.choice(empty)
+        twin.node_id = address.live_node.incarnation.node
+        self._simulation.start_at(twin)
+
+    def _stall_random_node(self, stall: Callable[[SimNode], None]) -> None:
+        nodes = self._live_nodes()
+        if nodes:
+            stall(self._rng.choice(nodes))
+
+    def _pause(self, node: SimNode) -> None:
+        rng = self._rng
+        if rng.random() < 0.05:
+            self._coverage["pause of minutes"] += 1
+            node.loop.pause(rng.randint(60_000, 240_000))
+            self._simulation.end_load_within(5_000)
+        else:
+            node.loop.pause(rng.choice((rng.randint(10, 100), rng.randint(100, 5_000), rng.randint(2_000, 12_000))))
+
+    def _block(self, node: SimNode) -> None:
+        rng = self._rng
+        if rng.random() < 0.05 and not self._simulation.scenario.calm:
+            node.loop.block(STUCK_AFTER_MS + rng.randint(1_000, 20_000))
+            self._simulation.end_load_within(75_000)
+        else:
+            node.loop.block(rng.randint(1_000, 20_000))
+
+    def _freeze(self) -> None:
+        address = self._pick_live_address()
+        if address is None:
+            return
+        duration_ms = self._draw_duration_ms()
+        frozen = [
+            other_address.live_node
+            for other_address in self._simulation.addresses
+            if other_address.host == address.host and other_address.live_node
+        ]
+        for node in frozen:
+            node.loop.pause(duration_ms)
+        self._coverage["whole host frozen"] += len(frozen) > 1
+
+    # --- network ------------------------------------------------------------------------------------------------------
+
+    def _cut_route(self, source: str, target: str, duration_ms: int) -> None:
+        """Cut one route for `duration_ms`. Several faults may cut the same route at once."""
+        route = (source, target)
+        self._cuts[route] = self._cuts.get(route, 0) + 1
+        self._routes.cut(source, target)
+        self._call_later_ms(duration_ms, lambda: self._heal_route(route))
+
+    def _heal_route(self, route: tuple[str, str]) -> None:
+        if self._healed:
+            return
+        self._cuts[route] -= 1
+        if not self._cuts[route]:
+            self._routes.heal(*route)
+
+    def _cut_both_ways(self, first: str, second: str, duration_ms: int) -> None:
+        self._cut_route(first, second, duration_ms)
+        self._cut_route(second, first, duration_ms)
+        if self._rng.random() < 0.3:
+            self._simulation.network.break_connections(first, second)
+
+    def _cut(self) -> None:
+        self._coverage["cut"] += 1
+        self._cut_both_ways(*self._pick_two_addresses(), self._draw_duration_ms())
+
+    def _cut_one_way(self) -> None:
+        self._coverage["one-way cut"] += 1
+        self._cut_route(*self._pick_two_addresses(), self._draw_duration_ms())
+
+    def _partition(self) -> None:
+        """Split the addresses into two groups that cannot reach each other."""
+        self._coverage["split"] += 1
+        names = self._rng.sample(
+            [address.name for address in self._simulation.addresses], len(self._simulation.addresses)
+        )
+        middle = self._rng.randint(1, len(names) - 1)
+        duration_ms = self._rng.choice((self._draw_duration_ms(), self._rng.randint(8_000, 20_000)))
+        for first in names[:middle]:
+            for second in names[middle:]:
+                self._cut_both_ways(first, second, duration_ms)
+
+    def _bridge(self) -> None:
+        """Split the addresses into two groups, except for one address that reaches both."""
+        names = self._rng.sample(
+            [address.name for address in self._simulation.addresses], len(self._simulation.addresses)
+        )
+        rest = names[1:]
+        if len(rest) < 2:
+            return
+        self._coverage["bridge"] += 1
+        middle = self._rng.randint(1, len(rest) - 1)
+        duration_ms = self._draw_duration_ms()
+        for first in rest[:middle]:
+            for second in rest[middle:]:
+                self._cut_both_ways(first, second, duration_ms)
+
+    def _flap(self) -> None:
+        """Cut and heal the routes between two addresses several times."""
+        self._coverage["flap"] += 1
+        first, second = self._pick_two_addresses()
+        for number in range(self._rng.randint(3, 8)):
+            self._call_later_ms(number * 2_000, lambda: self._flap_once(first, second))
+
+    def _flap_once(self, first: str, second: str) -> None:
+        if self._active:
+            self._cut_both_ways(first, second, 1_000)
+
+    def _swizzle(self) -> None:
+        """Isolate several addresses one after another, and reconnect them in a different order."""
+        self._coverage["swizzle"] += 1
+        names = [address.name for address in self._simulation.addresses]
+        for number, name in enumerate(self._rng.sample(names, min(len(names), 4))):
+            self._call_later_ms(number * 700, partial(self._isolate, name))
+
+    def _isolate(self, name: str) -> None:
+        if self._active:
+            duration_ms = self._rng.randint(2_000, 9_000)
+            for address in self._simulation.addresses:
+                if address.name != name:
+                    self._cut_both_ways(name, address.name, duration_ms)
+
+    def _firewall(self) -> None:
+        """Break the connections of one address, and briefly refuse new connections to and from it."""
+        if self._simulation.now_us - self._firewall_at_us < _FIREWALL_GAP_US:
+            return
+        self._firewall_at_us = self._simulation.now_us
+        self._coverage["firewall"] += 1
+        duration_ms = self._rng.randint(*_FIREWALL_MS)
+        names = [address.name for address in self._simulation.addresses]
+        name = self._rng.choice(names)
+        for other_name in names:
+            if other_name != name:
+                self._simulation.network.break_connections(name, other_name)  # before the cut, so that both ends notice
+                self._cut_route(name, other_name, duration_ms)
+                self._cut_route(other_name, name, duration_ms)
+                self._routes.refused |= {(name, other_name), (other_name, name)}
+        self._call_later_ms(duration_ms, self._routes.refused.clear)
+
+    def _break_connections(self) -> None:
+        self._coverage["connections lost"] += 1
+        self._simulation.network.break_connections(*self._pick_two_addresses())
+
+    def _report_false_disconnect(self) -> None:
+        """Report a broken connection to a node although the connection is intact."""
+        nodes = self._live_nodes()
+        if len(nodes) > 1:
+            node, peer = self._rng.sample(nodes, 2)
+            self._coverage["false hint"] += 1
+            node.peer_lost(peer.incarnation)

@@ -1,0 +1,330 @@
+"""The liveness phase at the end of a simulation, in which the cluster must recover.
+
+First all faults are healed. The nodes must then agree on the member list and on one owner, and every member must reply
+to a cluster-wide query. Next, all accepted jobs must finish, as verified by the model for a single node and by the
+cluster checkers otherwise. Finally, every schedule must keep running.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+from typing import Protocol
+
+from ...core.limits import SOLO_AFTER_MS, Profile
+from ...core.schema.requests import ClusterStatus, GetStatus, Leave
+from ..checkers.cluster import ClusterChecker
+from ..checkers.disk_history import DiskHistory
+from ..checkers.membership import MembershipChecker, find_disagreement
+from ..processes.address import SimAddress
+from ..processes.node import SimNode
+from ..scenario import Scenario
+from ..trace import InvariantViolation, format_value
+from ..workload import SimOptions, Workload
+from .injector import FaultInjector
+from .outages import OutageInjector
+
+FINISH_MAX_US = 120_000_000
+JOB_MAX_US = 20_000_000
+"""The time that a single node gets to finish its jobs, and the extra time per remaining job."""
+CLUSTER_FINISH_MAX_US = 90_000_000
+LOW_PRIORITY_JOB_MAX_US = 20_000_000
+"""The extra time that a cluster gets per remaining low-priority job.
+
+Low priorities get one assignment in 16. With few slots and a slow network, an assignment takes more than a second.
+"""
+LEAVE_MAX_US = 30_000_000
+"""The maximum time that a node may take to exit after it is asked to shut down."""
+HANDOFF_MIN_MS = 10_000
+"""The shutdown timeout below which a node may be unable to hand off its jobs."""
+WINDOWS_MAX_US = 20_000_000
+"""How long a member with slots may advertise no capacity while no job is waiting. Periodic tasks may run meanwhile."""
+WATCHED_MAX_COUNT = 5
+"""The largest cluster whose schedules are checked at the end. The check needs much virtual time, so it is costly."""
+IDLE_US = 10_000_000
+"""How long the traffic of an idle cluster is measured."""
+IDLE_MAX_PER_S = 1.0
+"""The frames per second that an idle node may send, excluding heartbeats and retries to seeds and dead members."""
+
+
+class LivenessTarget(Protocol):
+    """The parts of a simulation that the liveness phase needs."""
+
+    rng: Random
+    coverage: Counter[str]
+    scenario: Scenario
+    options: SimOptions
+    profile: Profile
+    workload: Workload
+    addresses: list[SimAddress]
+    disk_history: DiskHistory
+    membership_checker: MembershipChecker
+    faults: FaultInjector
+    outages: OutageInjector
+    cluster_checker: ClusterChecker | None
+    now_us: int
+    generates_load: bool
+
+    @property
+    def live_nodes(self) -> list[SimNode]: ...
+
+    def start_at(self, address: SimAddress) -> SimNode:
+        """Start a new process at an address and return it."""
+        ...
+
+    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
+        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
+        ...
+
+
+class LivenessPhase:
+    """The final phase of a simulation, which heals all faults and checks that the cluster recovers."""
+
+    def __init__(self, simulation: LivenessTarget) -> None:
+        self._simulation = simulation
+
+    def run(self) -> None:
+        """Heal all faults and run the liveness checks.
+
+        Raises:
+            InvariantViolation: The nodes disagree, or a job, call or shutdown never finishes.
+        """
+        simulation = self._simulation
+        simulation.outages.heal()
+        simulation.faults.heal()
+        for address in simulation.addresses:
+            node = address.live_node
+            if node is not None:
+                node.executor.resize(address.workers)
+                if simulation.options.restores_tasks and node.observed.specs:
+                    node.define([sim_task.spec for sim_task in simulation.workload.sim_tasks])
+        if not self._check_convergence():
+            return
+        if simulation.generates_load and simulation.scenario.idle and simulation.scenario.nodes > 1:
+            self._check_idle_traffic()
+        if simulation.options.node_leaves and simulation.generates_load and simulation.live_nodes:
+            self._shut_down_one_node()
+        if simulation.cluster_checker is None:
+            self._check_single_node_finishes()
+        elif self._has_majority(simulation.cluster_checker, within_us=self.heal_bound_us()):
+            self._check_cluster_finishes(simulation.cluster_checker)
+
+    def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
+        """Return whether the cluster may start jobs.
+
+        In majority mode it may not if too many nodes died and were replaced by nodes with new ids.
+        """
+        simulation, limits = self._simulation, self._simulation.options.limits
+        live_ids = {node.incarnation.node for node in simulation.live_nodes}
+        dead = {node.incarnation.node for node in cluster_checker.fault_history.processes if node.was_killed} - live_ids
+        if not limits.majority or len(live_ids) >= (limits.quorum or len(dead) + 1):
+            return True
+        simulation.run_until(simulation.now_us + within_us)
+        has_majority = any(map(_may_start, simulation.live_nodes))
+        simulation.coverage["no majority came back"] += not has_majority
+        return has_majority
+
+    def _shut_down_one_node(self) -> None:
+        simulation = self._simulation
+        address = simulation.rng.choice([address for address in simulation.addresses if address.live_node is not None])
+        assert address.local_caller is not None
+        within_ms = simulation.rng.choice((0, 500, 10_000))
+        address.local_caller.call(Leave(within_ms))
+        address.local_caller.call(simulation.workload.draw_enqueue(address.local_caller.ids()))
+        if address.disk is not None and len(simulation.live_nodes) == 1:
+            self._restart_only_node(address)
+        elif address.disk is not None and within_ms < HANDOFF_MIN_MS:
+            simulation.disk_history.record_loss(
+                address.name, simulation.now_us
+            )  # jobs without replicas stay in its journal forever
+
+    def _restart_only_node(self, address: SimAddress) -> None:
+        """Restart the only node after its shutdown, so that it runs the jobs left in its journal."""
+        simulation, node = self._simulation, address.node
+        assert node is not None
+        simulation.run_until(simulation.now_us + LEAVE_MAX_US, lambda: node.has_exited)
+        if not node.has_exited:
+            raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
+        simulation.coverage["only node left and restarted"] += 1
+        restarted = simulation.start_at(address)
+        # Wait for the node to have slots. Until then, the checks would treat its jobs as unable to run.
+        simulation.run_until(
+            simulation.now_us + LEAVE_MAX_US, lambda: bool(restarted.observed.capacity) or not address.workers
+        )
+        self._check_convergence()
+
+    # --- remaining jobs -----------------------------------------------------------------------------------------------
+
+    def _check_single_node_finishes(self) -> None:
+        simulation = self._simulation
+        ends_ms = {node: node.clock.now_ms() for node in simulation.live_nodes}
+        max_us = FINISH_MAX_US + JOB_MAX_US * sum(len(node.job_model.state.live) for node in ends_ms)
+        simulation.run_until(
+            simulation.now_us + max_us, lambda: all(_is_done(node, at_ms) for node, at_ms in ends_ms.items())
+        )
+        for node, at_ms in ends_ms.items():
+            job_model = node.job_model
+            if job_model.reply_model.is_leaving and not node.shutdown_checker.has_left and not node.has_exited:
+                raise InvariantViolation("the node was asked to shut down but never finished")
+            for job in [] if job_model.reply_model.is_leaving or node.has_exited else job_model.unfinished(at_ms):
+                raise InvariantViolation("P1: the job never finished after the load phase", job.job, job.task)
+            simulation.coverage["job of a removed task"] += any(
+                job.task not in job_model.specs for job in job_model.state.live.values()
+            )
+
+    def _check_cluster_finishes(self, cluster_checker: ClusterChecker) -> None:
+        simulation = self._simulation
+        low_priority_count = sum(
+            1
+            for history in cluster_checker.histories.jobs.values()
+            if history.is_low_priority and history.accepted_us and not history.is_finished
+        )
+        max_us = CLUSTER_FINISH_MAX_US + self.heal_bound_us() + low_priority_count * LOW_PRIORITY_JOB_MAX_US
+        loss_checker, reply_checker = cluster_checker.loss_checker, cluster_checker.reply_checker
+
+        def is_done() -> bool:
+            is_active = any(node.observed.is_leaving or node.engine.has_more for node in simulation.live_nodes)
+            return (
+                not is_active
+                and loss_checker.find_unfinished(simulation.live_nodes) is None
+                and reply_checker.find_unanswered(simulation.live_nodes) is None
+            )
+
+        # Keep waiting while the backlog shrinks. It may shrink slowly if periodic tasks take most of the slots.
+        before = loss_checker.count_unfinished() + 1
+        while not is_done() and loss_checker.count_unfinished() < before:
+            before = loss_checker.count_unfinished()
+            simulation.run_until(simulation.now_us + max_us, is_done)
+        for node in simulation.live_nodes:
+            if node.observed.is_leaving:
+                raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
+        loss_checker.check(simulation.live_nodes)
+        unanswered = reply_checker.find_unanswered(simulation.live_nodes)
+        if unanswered is not None:
+            raise InvariantViolation(*unanswered)
+        if not any(map(_has_backlog, simulation.live_nodes)):
+            self._check_windows_open()
+        since_us, wait_us = simulation.now_us, cluster_checker.occurrence_checker.max_wait_us()
+        watched = bool(wait_us) and len(simulation.live_nodes) <= WATCHED_MAX_COUNT and simulation.rng.random() < 0.5
+        if watched and not any(map(_has_backlog, simulation.live_nodes)):
+            simulation.run_until(since_us + wait_us)
+            cluster_checker.occurrence_checker.check_all_continue(simulation.live_nodes, since_us)
+
+    def _check_windows_open(self) -> None:
+        """Check that every member with slots advertises capacity to every other member while no job is waiting."""
+        simulation = self._simulation
+
+        def are_open() -> bool:
+            return not simulation.membership_checker.find_unused_capacity(simulation.live_nodes)
+
+        simulation.run_until(simulation.now_us + WINDOWS_MAX_US, are_open)
+        # Consider only members with a free slot, because periodic tasks may keep all slots busy.
+        unused = simulation.membership_checker.find_unused_capacity(simulation.live_nodes, idle=True)
+        if unused:
+            raise InvariantViolation(f"P6: no job is waiting, but {unused}")
+
+    # --- agreement ------------------------------------------------------------------------------------------------
+
+    def heal_bound_us(self) -> int:
+        """Return how long the nodes may still disagree about membership after all faults are healed."""
+        profile = self._simulation.profile
+        silence_ms = 8 * (profile.silence_ms + 2 * profile.ping_ms)
+        suspicion_ms = 2 * profile.suspicion_ms * profile.suspicion_max
+        return 1000 * (SOLO_AFTER_MS + silence_ms + suspicion_ms + 2 * profile.retry_ms + 10_000)
+
+    def _check_convergence(self) -> bool:
+        """Check that the nodes agree on membership, and that every member replies to a cluster-wide query.
+
+        Returns:
+            False if majority mode is on and the majority is permanently lost. No node is declared dead in that state,
+            so the member lists cannot converge.
+        """
+        simulation = self._simulation
+        started_us, reason = simulation.now_us, ""
+
+        def agreed() -> bool:
+            nonlocal reason
+            reason = find_disagreement(simulation.live_nodes)
+            return not reason
+
+        simulation.run_until(started_us + self.heal_bound_us(), agreed)
+        if not agreed():
+            if simulation.cluster_checker is not None and not self._has_majority(
+                simulation.cluster_checker, within_us=0
+            ):
+                return False
+            raise InvariantViolation(
+                f"{(simulation.now_us - started_us) / 1e6:.1f} s after all faults were healed: {reason}"
+            )
+        simulation.coverage["agreed after faults"] += bool(simulation.scenario.faults)
+        deadline_us = simulation.now_us + 1000 * (8 * simulation.profile.resend_ms + 2 * simulation.profile.answer_ms)
+        while reason := self._query_all_nodes():
+            if simulation.now_us >= deadline_us:
+                raise InvariantViolation(reason)
+            simulation.coverage["query repeated after faults"] += 1
+        return True
+
+    def _query_all_nodes(self) -> str:
+        """Request the cluster status from every node. This may fail briefly after a route is healed.
+
+        Returns:
+            A description of the first incomplete reply, or an empty string if all replies are complete.
+        """
+        simulation = self._simulation
+        queries = [
+            (address.local_caller, address.local_caller.call(GetStatus()))
+            for address in simulation.addresses
+            if address.live_node and address.local_caller
+        ]
+        simulation.run_until(
+            simulation.now_us + simulation.profile.answer_ms * 1100,
+            lambda: all(ref in caller.answers for caller, ref in queries),
+        )
+        for caller, ref in queries:
+            answer = caller.answers.get(ref)
+            if not isinstance(answer, ClusterStatus):
+                return f"unexpected reply to a status query: {format_value(answer)}"
+            if answer.unreachable or len(answer.members) != len(queries):
+                return f"{len(queries)} nodes live, {len(answer.members)} listed, no reply from {answer.unreachable}"
+        return ""
+
+    def _check_idle_traffic(self) -> None:
+        """Check that idle nodes send very few frames."""
+        simulation = self._simulation
+        simulation.coverage["idle"] += 1
+        if any(address.disk is not None for address in simulation.addresses):
+            # Until then, replicas may still be waiting for their former primaries to return.
+            simulation.run_until(simulation.now_us + 2_000 * SOLO_AFTER_MS)
+        before = {node: node.sent_count for node in simulation.live_nodes}
+        simulation.run_until(simulation.now_us + IDLE_US)
+        for node, count in before.items():
+            retries_per_s = 2 * (8 + len(simulation.addresses)) / (simulation.profile.retry_ms / 1000)
+            sent_per_s = (node.sent_count - count) / (IDLE_US / 1_000_000)
+            if sent_per_s > IDLE_MAX_PER_S + retries_per_s:
+                raise InvariantViolation(
+                    f"{node.address} sends {sent_per_s:.1f} frames per second while the cluster is idle"
+                )
+
+
+def _is_done(node: SimNode, at_ms: int) -> bool:
+    """Return whether the node has exited or finished every job that it accepted up to `at_ms`."""
+    job_model = node.job_model
+    return (
+        node.has_exited
+        or node.shutdown_checker.has_left
+        or (not job_model.reply_model.is_leaving and not job_model.unfinished(at_ms))
+    )
+
+
+def _may_start(node: SimNode) -> bool:
+    """Return whether the node sees a majority and may therefore start jobs."""
+    return any(
+        status.member.incarnation == node.incarnation and not status.fenced
+        for status in node.engine.members(node.clock.now_ms())
+    )
+
+
+def _has_backlog(node: SimNode) -> bool:
+    """Return whether the node has more ready jobs than capacity, which can delay periodic tasks indefinitely."""
+    return sum(len(log.shard.ready) for log in node.engine.shards) > node.observed.capacity

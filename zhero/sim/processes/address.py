@@ -1,0 +1,56 @@
+"""A simulated address: the host, port, clock and disk that successive processes use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from ...core.schema.ids import NodeId
+from ...core.schema.values import TaskSpec
+from ..environment.clock import SimClock
+from ..environment.disk import SimDisk
+from .callers import SimLocalCaller
+from .node import SimNode
+
+
+@dataclass(slots=True)
+class SimAddress:
+    """One network address, and the processes that run at it one after another.
+
+    Attributes:
+        name: The name of the address and of its nodes, such as "web-1".
+        host: The number of the machine. Processes on one host freeze together.
+        specs: The task definitions that a new process starts with.
+        workers: The number of slots that a new process starts with.
+        advertised: Whether the address is reached through a proxy.
+        seeds: The seed endpoints of a new process.
+        node: The most recent process, which may have exited, or None if none has started yet.
+        local_caller: The caller inside that process.
+        past_nodes: The earlier processes, oldest first.
+        node_id: The node id that new processes reuse, as from a data directory, or None for a new id each time.
+        disk: The disk that holds the journal, or None if there is no journal.
+        stays_away: Whether no process may start here until all faults are healed.
+    """
+
+    name: str
+    host: int
+    clock: SimClock
+    specs: list[TaskSpec]
+    workers: int
+    advertised: bool = False
+    seeds: list[str] = field(default_factory=list[str])
+    node: SimNode | None = None
+    local_caller: SimLocalCaller | None = None
+    past_nodes: list[SimNode] = field(default_factory=list[SimNode])
+    node_id: NodeId | None = None
+    disk: SimDisk | None = None
+    stays_away: bool = False
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint at which a process at this address receives frames."""
+        return f"tcp://{self.name}:7040"
+
+    @property
+    def live_node(self) -> SimNode | None:
+        """The process that is running at this address, or None."""
+        return self.node if self.node is not None and not self.node.has_exited else None

@@ -1,0 +1,74 @@
+"""The state of one process that can be read directly from its steps: tasks, capacity and shutdown progress.
+
+The simulation and the cluster checkers use this state. A single node's `JobModel` tracks similar values separately,
+because it needs to update them in the middle of a step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from ...core.schema.effects import Emit
+from ...core.schema.events import JournalLate, MembershipConfirmed, ProcessPaused
+from ...core.schema.requests import Leave, LeaveResult
+from ...core.schema.values import TaskSpec
+from ..trace import TraceStep
+
+
+class ObservedState:
+    """The observed state of one process. Timestamps are in true microseconds.
+
+    Attributes:
+        specs: The node's task definitions, by name.
+        changed_at_us: The last time that the definitions changed, or that the capacity changed to or from zero.
+        capacity: The number of jobs that the executor is willing to hold.
+        is_leaving: Whether the node was asked to shut down.
+        has_left: Whether the node has reported that its shutdown is complete.
+        left_at_us: The time of that report.
+        abandoned_count: The number of jobs that the node could not hand off.
+        missed_deadline: Whether the shutdown ran out of time, so that the node's replicas may exist nowhere else.
+        is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
+        journal_late_since_us: The time since which the journal lacks accepted jobs, or 0 if it is up to date.
+    """
+
+    def __init__(self, coverage: Counter[str]) -> None:
+        self.specs: dict[str, TaskSpec] = {}
+        self.changed_at_us = 0
+        self.capacity = 0
+        self.is_leaving = False
+        self.has_left = False
+        self.left_at_us = 0
+        self.abandoned_count = 0
+        self.missed_deadline = False
+        self.is_unconfirmed = False
+        self.journal_late_since_us = 0
+        self._leave_deadline_us = 0
+        self._coverage = coverage
+
+    def after_step(self, step: TraceStep) -> None:
+        """Update the state from one step."""
+        if step.method == "define":
+            self.specs = {spec.name: spec for spec in step.argument}
+            self.changed_at_us = step.at_us
+        elif step.method == "capacity":
+            if bool(step.argument) is not bool(self.capacity):
+                self.changed_at_us = step.at_us
+            self.capacity = step.argument
+        for _, call in step.calls:
+            if isinstance(call, Leave):
+                # Use a slightly earlier deadline, because the node measures the time on its own clock.
+                self.is_leaving, self._leave_deadline_us = True, step.at_us + 980 * call.within_ms - 1000
+        for effect in step.effects:
+            if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
+                self.is_unconfirmed = isinstance(effect.event, ProcessPaused)
+            elif isinstance(effect, Emit) and isinstance(effect.event, JournalLate):
+                self._coverage["journal caught up" if effect.event.is_over else "journal late"] += 1
+                self.journal_late_since_us = 0 if effect.event.is_over else step.at_us
+        if self.is_leaving and not self.has_left:
+            answers = [
+                answer for replies in step.answers().values() for answer in replies if isinstance(answer, LeaveResult)
+            ]
+            if answers:
+                self.has_left, self.left_at_us, self.abandoned_count = True, step.at_us, answers[0].lost
+                self.missed_deadline = step.at_us >= self._leave_deadline_us
+                self._coverage["left"] += 1

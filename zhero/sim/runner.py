@@ -1,0 +1,154 @@
+"""Runs many seeds in a process pool and summarizes the results.
+
+A failed seed is reported with the command that replays it and the relevant part of its trace. A large run also fails if
+a situation listed in `coverage` never occurred: a run in which no queue was ever full proves nothing about full queues.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing
+import time
+import traceback
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+
+from .coverage import COMMON_SITUATIONS, DISK_SITUATIONS, RARE_SITUATIONS
+from .simulation import DiskMode, Simulation
+from .trace import InvariantViolation
+from .workload import Feature
+
+COVERAGE_MIN_SEEDS = 60
+"""The number of seeds from which a run must cover all `COMMON_SITUATIONS`.
+
+A run with this many seeds that have disks must also cover all `DISK_SITUATIONS`.
+"""
+RARE_COVERAGE_MIN_SEEDS = 400
+"""The number of seeds from which a run must also cover all `RARE_SITUATIONS`."""
+
+
+@dataclass(slots=True)
+class SeedResult:
+    """The result of running one seed.
+
+    Attributes:
+        coverage: How often each situation occurred.
+        violation: The violated invariant with its trace, or an empty string if the seed passed.
+    """
+
+    seed: int
+    disks: DiskMode = "some"
+    features: tuple[Feature, ...] = ()
+    coverage: Counter[str] = field(default_factory=Counter[str])
+    violation: str = ""
+    cpu_s: float = 0.0
+    virtual_s: float = 0.0
+    steps_count: int = 0
+    jobs_count: int = 0
+
+    def format_failure(self) -> str:
+        """Return the violation and the command that replays it, or an empty string if the seed passed."""
+        if not self.violation:
+            return ""
+        disks = "" if self.disks == "some" else f" --disks {self.disks}"
+        features = "".join([f" --{feature}" for feature in self.features])
+        replay = f"python -m zhero.sim --seed {self.seed} --trace{disks}{features}"
+        return f"seed {self.seed} violated an invariant; replay with: {replay}\n{self.violation}\n"
+
+
+def run_seed(seed: int, disks: DiskMode = "some", features: tuple[Feature, ...] = ()) -> SeedResult:
+    """Run one simulation to its end and return the result."""
+    # A simulation keeps almost every object until it ends, so garbage collection would only cost time.
+    gc.disable()
+    try:
+        return _run_seed(seed, disks, features=features)
+    finally:
+        gc.enable()
+        gc.collect()
+
+
+def _run_seed(seed: int, disks: DiskMode, features: tuple[Feature, ...]) -> SeedResult:
+    started_s = time.process_time()
+    simulation = Simulation(seed, disks=disks, features=features)
+    result = SeedResult(seed, disks, features)
+    try:
+        simulation.run()
+    except InvariantViolation as violation:
+        result.violation = str(violation)
+    except Exception:  # a bug in the simulator itself is reported like any other failure
+        result.violation = traceback.format_exc()
+    result.coverage = simulation.coverage
+    result.cpu_s = time.process_time() - started_s
+    result.virtual_s = simulation.now_us / 1_000_000
+    result.steps_count = len(simulation.trace)
+    result.jobs_count = simulation.jobs_count
+    return result
+
+
+def run_seeds(
+    seeds: Iterable[int], processes: int, disks: DiskMode = "some", features: tuple[Feature, ...] = ()
+) -> Iterator[SeedResult]:
+    """Run several seeds in parallel and yield their results in the order in which they finish."""
+    if processes == 1:
+        yield from map(partial(run_seed, disks=disks, features=features), seeds)
+        return
+    with multiprocessing.get_context("spawn").Pool(processes) as pool:
+        yield from pool.imap_unordered(partial(run_seed, disks=disks, features=features), seeds)
+
+
+@dataclass(slots=True)
+class SeedSummary:
+    """The combined results of many seeds."""
+
+    coverage: Counter[str] = field(default_factory=Counter[str])
+    failed: list[SeedResult] = field(default_factory=list[SeedResult])
+    seeds_count: int = 0
+    cpu_s: float = 0.0
+    cpu_max_s: float = 0.0
+    virtual_s: float = 0.0
+    steps_count: int = 0
+    jobs_count: int = 0
+
+    def add(self, result: SeedResult) -> None:
+        self.seeds_count += 1
+        self.coverage.update(result.coverage)
+        self.cpu_s += result.cpu_s
+        self.cpu_max_s = max(self.cpu_max_s, result.cpu_s)
+        self.virtual_s += result.virtual_s
+        self.steps_count += result.steps_count
+        self.jobs_count += result.jobs_count
+        if result.violation:
+            self.failed.append(result)
+
+    @property
+    def missing_coverage(self) -> list[str]:
+        """The situations that the run should have covered but did not."""
+        disks_count = self.coverage["world with disks"]
+        required = list[str](DISK_SITUATIONS if disks_count >= COVERAGE_MIN_SEEDS else ())
+        if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model
+            required += [*COMMON_SITUATIONS, *(RARE_SITUATIONS if self.seeds_count >= RARE_COVERAGE_MIN_SEEDS else ())]
+        return [name for name in required if not self.coverage[name]]
+
+    @property
+    def passed(self) -> bool:
+        return not self.failed and (self.seeds_count < COVERAGE_MIN_SEEDS or not self.missing_coverage)
+
+    def format_line(self) -> str:
+        """Return the totals as one line."""
+        mean_s = self.cpu_s / max(1, self.seeds_count)
+        return (
+            f"{self.seeds_count} seeds, {len(self.failed)} failed: {self.virtual_s:.0f} s virtual, "
+            f"{self.steps_count} steps, {self.jobs_count} jobs, {self.cpu_s:.1f} s of CPU "
+            f"({mean_s:.2f} per seed, at most {self.cpu_max_s:.2f})"
+        )
+
+    def format_lines(self) -> Iterator[str]:
+        """Yield the coverage table, followed by the totals."""
+        width = max(map(len, COMMON_SITUATIONS))
+        for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *DISK_SITUATIONS]:
+            yield f"{name:<{width}} {self.coverage[name]:>9}"
+        if self.missing_coverage and self.seeds_count >= COVERAGE_MIN_SEEDS:
+            yield f"! never happened: {', '.join(self.missing_coverage)}: the workload has a coverage gap"
+        yield self.format_line()

@@ -1,0 +1,199 @@
+"""The scenario of a simulation: how many nodes it has, how they find each other, and which faults are injected.
+
+Each scenario enables only some kinds of faults (swarm testing). If everything failed at once, the bugs that need a
+quiet minute to appear would stay hidden. Some scenarios have no faults, which verifies that a healthy cluster stays
+healthy.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Literal
+
+from .environment.disk import DurabilityLevel
+from .environment.routes import NetworkQuality
+
+LARGE_CLUSTER_COUNT = 50
+_LARGE_CLUSTER_EVERY = 128
+"""One in this many seeds has `LARGE_CLUSTER_COUNT` nodes."""
+_LARGE_CLUSTER_REMAINDER = 77
+
+SeedEndpoints = Literal["all", "some", "first"]
+
+FAULTS: dict[str, tuple[int, int]] = {
+    "crash": (4_000, 15_000),
+    "leave": (8_000, 20_000),
+    "pause": (3_000, 12_000),
+    "block": (4_000, 15_000),
+    "freeze": (8_000, 20_000),
+    "cut": (4_000, 12_000),
+    "one-way cut": (4_000, 12_000),
+    "split": (8_000, 20_000),
+    "bridge": (8_000, 20_000),
+    "flap": (8_000, 20_000),
+    "swizzle": (12_000, 30_000),
+    "loss": (1_000, 8_000),
+    "false hint": (2_000, 8_000),
+    "twin": (15_000, 40_000),
+}
+"""For each kind of fault, the range from which the mean interval between injections is drawn, in virtual ms.
+
+A "split" is a network partition, and a "bridge" is a partition in which one node reaches both sides. A "swizzle"
+isolates several nodes one after another. A "loss" breaks connections, and a "false hint" reports a broken connection
+that is intact. A "twin" is a second process with an existing node id.
+"""
+
+FIREWALL = (3_000, 12_000)
+"""The range of the mean interval for a firewall that briefly refuses connections, as when its rules are reloaded.
+
+One in `_FIREWALL_EVERY` seeds has this fault. It is drawn from a separate generator, so it does not alter other seeds.
+"""
+_FIREWALL_EVERY = 8
+
+_SINGLE_NODE_FAULTS = ("crash", "pause", "block")
+"""The faults that apply to a single node."""
+_HARMLESS_FAULTS = ("leave", "block", "loss")
+"""Disturbances that the cluster must not treat as faults.
+
+These are a graceful shutdown, a loop blocked for less than `STUCK_AFTER_MS`, and a reconnect.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """The shape of a simulated cluster and the faults to inject into it.
+
+    Attributes:
+        nodes: The initial number of nodes.
+        hosts: The number of machines that the nodes run on.
+        profile: The name of the timing profile.
+        starts_together: Whether the nodes start at the same time.
+        seeds: Which other nodes each node gets as seed endpoints.
+        first_has_seeds: Whether the first node gets seed endpoints too.
+        has_discovery: Whether the nodes periodically receive the endpoints of all live nodes.
+        late_nodes: The number of additional nodes that join during the load phase.
+        idle: Whether callers send no requests.
+        calm: Whether only harmless disturbances occur, such as joins, graceful shutdowns and briefly blocked loops.
+        drift_ppm: The maximum clock drift, in parts per million.
+        advertised: The fraction of nodes that are reached through a proxy.
+        network_quality: The delay and loss rate of the network.
+        faults: The mean interval in milliseconds for each enabled kind of fault.
+        restart_probability: The probability that a process is restarted after it exits.
+    """
+
+    nodes: int = 1
+    hosts: int = 1
+    profile: str = "lan"
+    starts_together: bool = True
+    seeds: SeedEndpoints = "all"
+    first_has_seeds: bool = True
+    has_discovery: bool = False
+    late_nodes: int = 0
+    idle: bool = False
+    calm: bool = False
+    drift_ppm: int = 0
+    advertised: float = 0.0
+    network_quality: NetworkQuality = field(default_factory=NetworkQuality)
+    faults: dict[str, int] = field(default_factory=dict[str, int])
+    restart_probability: float = 0.8
+
+    @classmethod
+    def draw(cls, rng: Random, seed: int) -> Scenario:
+        is_large = seed % _LARGE_CLUSTER_EVERY == _LARGE_CLUSTER_REMAINDER
+        nodes = LARGE_CLUSTER_COUNT if is_large else rng.choice((1, 1, 1, 2, 2, 3, 3, 3, 4, 5, 5, rng.randint(6, 9)))
+        network_quality = NetworkQuality(drop_share=rng.choice((0.0, 0.005, 0.02)))
+        calm = nodes > 1 and rng.random() < 0.35
+        if rng.random() < 0.1 and not (is_large or calm):
+            network_quality = NetworkQuality((100_000, 300_000), 0.02, 600_000, 0.02)
+        return cls(
+            nodes=nodes,
+            hosts=rng.randint(1, nodes),
+            profile=rng.choice(
+                ("lan", "fast", "fast", "wan") if nodes <= 3 else ("lan", "fast") if nodes <= 5 else ("lan",)
+            ),
+            starts_together=rng.random() < 0.5,
+            seeds=rng.choice(("all", "some", "first")),
+            first_has_seeds=rng.random() < 0.5,
+            has_discovery=rng.random() < 0.4,
+            late_nodes=rng.choice((0, 0, 1, 2)) if 1 < nodes < LARGE_CLUSTER_COUNT else 0,
+            idle=is_large or (nodes > 1 and rng.random() < 0.08),
+            drift_ppm=rng.choice((0, 100, 10_000)),
+            advertised=rng.choice((0.0, 0.0, 0.0, 0.5)),
+            network_quality=network_quality,
+            calm=calm,
+            faults=_draw_faults(rng, nodes, is_large=is_large, calm=calm) | _draw_firewall(seed, nodes, calm=calm),
+            # With one or two nodes, always restart them, or no node may be left to do the work.
+            restart_probability=rng.choice((0.5, 0.8, 1.0)) if nodes > 2 else 1.0,
+        )
+
+
+def _draw_faults(rng: Random, nodes: int, *, is_large: bool, calm: bool) -> dict[str, int]:
+    if rng.random() < 0.2:
+        return {}
+    allowed = [
+        kind for kind in FAULTS if (kind in _HARMLESS_FAULTS if calm else nodes > 1 or kind in _SINGLE_NODE_FAULTS)
+    ]
+    share = rng.choice((0.15, 0.3, 0.5))
+    slowdown = 3 if is_large else 1
+    return {kind: slowdown * rng.randint(*FAULTS[kind]) for kind in allowed if rng.random() < share}
+
+
+def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
+    rng = Random(f"firewall of {seed}")
+    has_firewall = rng.randrange(_FIREWALL_EVERY) == 0 and 1 < nodes < LARGE_CLUSTER_COUNT and not calm
+    return {"firewall": rng.randint(*FIREWALL)} if has_firewall else {}
+
+
+_OPTIONAL_EVERY = 4
+"""One in this many simulations with disks has optional journals, which the user did not explicitly enable."""
+OUTAGES: dict[str, tuple[int, int]] = {
+    "blackout": (4_000, 15_000),
+    "power cut": (6_000, 20_000),
+    "power cut of a host": (8_000, 25_000),
+    "slow disk": (4_000, 15_000),
+    "full disk": (5_000, 15_000),
+    "failing sync": (8_000, 25_000),
+    "damage": (8_000, 25_000),
+}
+"""For each kind of disk fault or blackout, the range from which the mean interval is drawn, in virtual ms."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiskScenario:
+    """The disks of a simulation and the outages to inject.
+
+    These values are drawn from a separate generator, so they do not alter the seeds without disks.
+
+    Attributes:
+        share: The fraction of addresses that have a disk.
+        levels: The durability levels from which each journal draws its own.
+        outages: The mean interval in milliseconds for each enabled kind of outage.
+        restart_probability: The probability that a node restarts from an unused disk when all faults are healed.
+        wait_ms: How long a node waits for an optional journal. 0 means that journals are required.
+    """
+
+    share: float = 1.0
+    levels: tuple[DurabilityLevel, ...] = ("process",)
+    outages: dict[str, int] = field(default_factory=dict[str, int])
+    restart_probability: float = 1.0
+    wait_ms: int = 0
+
+    def draw_optional_journals(self, seed: int) -> DiskScenario:
+        """Return this scenario unchanged or, for some seeds, a variant with optional journals."""
+        rng = Random(f"journals by default of {seed}")
+        if rng.randrange(_OPTIONAL_EVERY):
+            return self
+        # The failure of an optional journal does not stop the node, so that outage does not apply.
+        outages = {kind: mean_ms for kind, mean_ms in self.outages.items() if kind != "failing sync"}
+        return replace(self, outages=outages, wait_ms=rng.choice((60, 1_000)))
+
+    @classmethod
+    def draw(cls, rng: Random, *, calm: bool) -> DiskScenario:
+        share = rng.choice((0.3, 0.5, 0.8, 0.3, 0.5))
+        return cls(
+            share=rng.choice((1.0, 1.0, 1.0, 0.6)),
+            levels=rng.choice((("process",), ("process",), ("power",), ("process", "power"))),
+            outages={kind: rng.randint(*OUTAGES[kind]) for kind in OUTAGES if not calm and rng.random() < share},
+            restart_probability=rng.choice((1.0, 1.0, 0.7)),
+        )
