@@ -39,22 +39,22 @@ OTHERS = "others"
 STAGES = {
     "Task.enqueue": "enqueue",
     "Job.result": "result",
-    "Driver._put": "driver",
-    "Driver._turn": "driver",
+    "Driver._submit": "driver",
+    "Driver._step": "driver",
     "Driver._on_written": "driver",
     "Driver.receive": "driver",
     "Engine.call": "accept",
-    "Engine.settle": "settle",
-    "Dispatcher.hand_off": "lend",
-    "Dispatcher.settle": "lend",
+    "Engine.process_pending": "pending work",
+    "Dispatcher.dispatch_single": "assign",
+    "Dispatcher.process_pending": "assign",
     "JournalWriter.flush": "journal",
-    "Engine.persisted": "journal",
-    "Network.carry_out": "encode, send",
+    "Engine.handle_persisted": "journal",
+    "Network.execute": "encode, send",
     "WatchedSocket.drain": "read, decode",
-    "Engine.receive": "copy, loan",
+    "Engine.receive": "receive",
     "Executor._work": "run",
-    "Engine.finished": "end",
-    "Membership.notice": OTHERS,  # Runs once per millisecond, so it can fall into any stage.
+    "Engine.handle_finished": "finish",
+    "Membership.detect_pause": OTHERS,  # Runs once per millisecond, so it can fall into any stage.
 }
 """The stage of each entry function. Nested calls belong to that stage until another listed function is entered."""
 
@@ -79,7 +79,7 @@ CALL_PATHS = {
     "start, journal": CallPath(1, journal=True, to_start=True),
     "start, two nodes": CallPath(2, journal=False, to_start=True),
 }
-_ALARM_FUNCTIONS = ("Alarm._move", "Alarm._on_timer")
+_ALARM_FUNCTIONS = ("Alarm._reschedule", "Alarm._on_timer")
 Calls = dict[str, Counter[str]]
 """Call counts by stage and function name."""
 

@@ -244,7 +244,8 @@ def format_report(report: Report) -> str:
 def machine_line(info: dict[str, Any]) -> str:
     """Format the result of `machine()` as one line."""
     return (
-        f"{info['python']}, zhero {info['zhero']}, pyzmq {info['pyzmq']} (libzmq {info['libzmq']}), msgpack {info['msgpack']}; "
+        f"{info['python']}, zhero {info['zhero']}, pyzmq {info['pyzmq']} (libzmq {info['libzmq']}), msgpack "
+        f"{info['msgpack']}; "
         f"{info['system']} {info['processor']}, {info['cores']} cores, load {info['load']}"
     )
 

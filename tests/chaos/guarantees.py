@@ -142,7 +142,8 @@ async def flood(size: int, profile: str) -> list[str]:
 async def drain(size: int, profile: str) -> list[str]:
     result = await distribution.drain(size, JOINERS, profile=profile)
     print(
-        f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in result.values)}; {result.jobs} jobs, each once"
+        f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in result.values)}; {result.jobs} jobs, "
+        "each once"
     )
     return bounds_violations(result)
 

@@ -326,7 +326,10 @@ def _check_logs(result: RotationResult, logs: LogReader, started_at_s: float, en
         waited_s = runs[0].at_s - record.called_at_s - record.run_in_s if runs else 0.0
         if waited_s > result.waited_s:
             result.waited_s = waited_s
-            result.slowest = f"{job}, due in {record.run_in_s:.2f} s, at {record.called_at_s - started_at_s:.2f} s, ran at {runs[0].node}"
+            result.slowest = (
+                f"{job}, due in {record.run_in_s:.2f} s, at {record.called_at_s - started_at_s:.2f} s, ran at "
+                f"{runs[0].node}"
+            )
 
 
 def main() -> int:

@@ -79,7 +79,8 @@ class PortStats:
     def __str__(self) -> str:
         dropped = ", ".join(f"{reason} {count:,}" for reason, count in sorted(self.dropped.items()))
         return (
-            f"{self.role}: {self.sent_count:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs succeeded, the slowest "
+            f"{self.role}: {self.sent_count:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs succeeded, the "
+            "slowest "
             f"after {self.longest_s:.2f} s; memory +{self.grown_mib:.1f} MiB, at most {self.descriptors} descriptors; "
             f"{dropped}"
         )

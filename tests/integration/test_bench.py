@@ -127,14 +127,14 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         ("local", ["--jobs", "1000", "--repeats", "1", "--cpu"], LOCAL, 1),
         ("baseline", ["--jobs", "2500", "--repeats", "2"], BASELINE, 2),
         ("throughput", ["--quick", "--jobs", "1200", "--repeats", "1"], THROUGHPUT, 1),
-        ("doors", ["--jobs", "200", "--repeats", "1"], BY_METHOD, 1),
+        ("enqueue_methods", ["--jobs", "200", "--repeats", "1"], BY_METHOD, 1),
         ("memory", ["--jobs", "5000", "--repeats", "1"], MEMORY, 1),
         ("startup", ["--repeats", "1"], STARTUP, 1),
         ("journal", ["--jobs", "200", "--repeats", "1"], JOURNAL, 1),
         ("delayed", ["--jobs", "5000", "--repeats", "1"], DELAYED, 1),
-        ("curve", ["--jobs", "100", "--repeats", "1"], CURVE, 1),
+        ("encryption", ["--jobs", "100", "--repeats", "1"], CURVE, 1),
         ("web", ["--jobs", "50", "--seconds", "3", "--repeats", "1"], [("request, p50", "without a job")], 1),
-        ("pages", ["--jobs", "300", "--repeats", "1"], PAGES, 1),
+        ("dashboard", ["--jobs", "300", "--repeats", "1"], PAGES, 1),
         ("members", ["--quick", "--repeats", "1"], MEMBERS, 1),
         ("latency", ["--quick", "--jobs", "50", "--repeats", "1"], LATENCY, 1),
         ("scale", ["--quick", "--jobs", "10", "--repeats", "1", "--only", "cpu"], CPU_JOBS, 1),
@@ -190,7 +190,7 @@ def test_local_benchmark_counts_every_run() -> None:
 
 
 def test_cpu_profile_reports_time_by_part() -> None:
-    process = bench("shares", "--seconds", "0.3", "--only", "many")
+    process = bench("cpu_profile", "--seconds", "0.3", "--only", "many")
     assert process.returncode == 0, process.stderr
     _, *lines = process.stdout.splitlines()
     assert [line.partition("  ")[0] for line in lines] == ["many, producer", "many, worker"]
@@ -261,7 +261,7 @@ def test_marks_detect_lost_and_duplicate_runs(
 
 
 def test_waiting_for_missing_runs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(jobs, "TIMEOUT_S", 0.01)
     jobs.marks.append(0)
     with pytest.raises(BenchmarkError, match="runs: 1 of 2 jobs"):
         asyncio.run(Marks(Report("question", {}), "runs").wait_for(2))

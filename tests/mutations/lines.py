@@ -63,7 +63,8 @@ LINES: dict[str, LineMutation] = {
     "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.takeover",
-        "shard_import.job_count += merge(shard_import.target, chunk.shifted(shard_import.clock_offset_ms), shard_import.shard_id, now_ms, is_source_current=is_source_current)",
+        "shard_import.job_count += merge(shard_import.target, chunk.shifted(shard_import.clock_offset_ms), "
+        "shard_import.shard_id, now_ms, is_source_current=is_source_current)",
         "pass",
         "deaths",
     ),
@@ -83,7 +84,8 @@ LINES: dict[str, LineMutation] = {
     "an enqueue is accepted before it is replicated": LineMutation(
         "P1",
         "replication.log",
-        "return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index",
+        "return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= "
+        "self.shard.last_index",
         "return True",
         "far",
     ),
@@ -97,7 +99,8 @@ LINES: dict[str, LineMutation] = {
     "a dead primary triggers no takeover": LineMutation(
         "P1",
         "failover.takeover",
-        "            for shard_id in self._replicas.shards_of(incarnation):\n                self.start(shard_id, now_ms)",
+        "            for shard_id in self._replicas.shards_of(incarnation):\n"
+        "                self.start(shard_id, now_ms)",
         "            pass",
         "deaths",
     ),
@@ -149,7 +152,8 @@ LINES: dict[str, LineMutation] = {
         "P2",
         "failover.placement",
         "                reassign_after_rejoin(log, incarnation, current)",
-        "                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))",
+        "                requeue_jobs_of(log, incarnation, now_ms, "
+        "final_state=self._member_list.final_state(incarnation))",
     ),
     # --- P3: no job starts early ---
     "a takeover uses the wrong clock offset": LineMutation(
@@ -212,7 +216,8 @@ LINES: dict[str, LineMutation] = {
     "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
-        "self._queries.start(shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, next_index)",
+        "self._queries.start(shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, "
+        "next_index)",
         "pass",
     ),
     "a shard stays frozen after a failed handoff": LineMutation(
@@ -329,7 +334,8 @@ def mutated_source(mutation: LineMutation) -> tuple[Path, str]:
     count = text.count(mutation.old)
     if count != 1:
         raise OutdatedMutation(
-            f"mutation no longer applies: {mutation.old.strip()!r} occurs {count} times in zhero/core/{mutation.file}.py"
+            f"mutation no longer applies: {mutation.old.strip()!r} occurs {count} times in "
+            f"zhero/core/{mutation.file}.py"
         )
     return file, text.replace(mutation.old, mutation.new)
 

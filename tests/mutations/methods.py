@@ -180,48 +180,54 @@ def treat_probes_as_refused(
 
 ENGINE_MUTATIONS: dict[str, Patch] = {
     "a completion entry is dropped": wrap(ShardLog, "append", drop_done_entries),
-    "the last job of a batch is lost": wrap(Shard, "_put", lose_the_last_of_a_batch),
-    "jobs start early": wrap(Shard, "due", lambda due, shard, now_ms, most: due(shard, now_ms + 3, most)),
-    "arguments are changed": wrap(Assignments, "take", corrupt_params),
-    "attempts are not counted": wrap(Shard, "_lend", skip_attempt_count),
-    "a known id creates a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
+    "the last job of a batch is lost": wrap(Shard, "_apply_put", lose_the_last_of_a_batch),
+    "jobs start early": wrap(Shard, "take_due", lambda due, shard, now_ms, most: due(shard, now_ms + 3, most)),
+    "arguments are changed": wrap(Assignments, "accept_local", corrupt_params),
+    "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
+    "a known id creates a second job": wrap(Admission, "_known_ids", lambda known, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
-    "waiters get no reply": wrap(Waiters, "on_ended", lambda notify, query, job, outcome, parts: None),
+    "waiters get no reply": wrap(Waiters, "handle_job_finished", lambda notify, query, job, outcome, parts: None),
     "waiters get the wrong outcome": wrap(
-        Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
+        Waiters, "_build_result", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),
-    "results are forgotten at once": wrap(ResultStore, "keep", lambda keep, memory, *args: None),
+    "results are forgotten at once": wrap(ResultStore, "add", lambda keep, memory, *args: None),
     "a running job is reported as cancelled": wrap(JobCalls, "cancel", report_running_as_cancelled),
-    "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
-    "a schedule skips its delay after a run": wrap(ScheduleTable, "ended", skip_schedule_delay),
-    "a schedule is lost": wrap(ScheduleTable, "ended", lose_a_schedule),
+    "a dead letter is lost": wrap(Shard, "_apply_dead_lettered", lose_a_dead_letter),
+    "a schedule skips its delay after a run": wrap(ScheduleTable, "handle_job_finished", skip_schedule_delay),
+    "a schedule is lost": wrap(ScheduleTable, "handle_job_finished", lose_a_schedule),
     "an occurrence is created twice": wrap(Scheduler, "_advance", duplicate_occurrence),
     "every missed period gets an occurrence": wrap(Scheduler, "_advance", count_every_missed_period),
     "a stopped task keeps running": wrap(Scheduler, "stop", stop_nothing),
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
-    "lower priorities starve": wrap(ReadyQueue, "_claim_order", starve_lower_priorities),
-    "assignments exceed the capacity": wrap(Dispatcher, "_room", assign_one_too_many),
-    "a broadcast never finishes": wrap(FanOut, "on_ended", lambda ended, *args: None),
+    "lower priorities starve": wrap(ReadyQueue, "_priority_order", starve_lower_priorities),
+    "assignments exceed the capacity": wrap(Dispatcher, "_free_capacity", assign_one_too_many),
+    "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda ended, *args: None),
     "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
-    "delayed jobs never become due": wrap(Shard, "due", lambda due, shard, now_ms, most: []),
-    "a ready job is never assigned": wrap(Dispatcher, "settle", lambda settle, dispatcher, now_ms: None),
+    "delayed jobs never become due": wrap(Shard, "take_due", lambda due, shard, now_ms, most: []),
+    "a ready job is never assigned": wrap(Dispatcher, "process_pending", lambda settle, dispatcher, now_ms: None),
 }
 
 
 MEMBERSHIP_MUTATIONS: dict[str, Patch] = {
-    "a suspicion is not refuted": wrap(Swim, "_hear_of_me", refute_nothing),
-    "a dead incarnation is accepted again": wrap(Swim, "_hear_of", accept_an_old_incarnation),
-    "every rumored death is believed": wrap(Swim, "_hear_dead", believe_every_death),
+    "a suspicion is not refuted": wrap(Swim, "_apply_update_about_self", refute_nothing),
+    "a dead incarnation is accepted again": wrap(Swim, "_apply_peer_update", accept_an_old_incarnation),
+    "every rumored death is believed": wrap(Swim, "_handle_reported_death", believe_every_death),
     "silent members are never declared dead": wrap(Swim, "_dead_at_ms", lambda dead_at_ms, swim, incarnation: 1 << 60),
     "a sequenced message is delivered twice": wrap(Link, "receive", deliver_twice),
-    "unacknowledged messages are not resent": wrap(Link, "_pack_session", never_resend),
-    "messages do not count as liveness": wrap(FailureDetector, "heard", lambda original, probing, row, now_ms: None),
-    "a local pause counts as peer silence": wrap(FailureDetector, "notice", ignore_local_pause),
-    "an accepted probe counts as refused": wrap(FailureDetector, "on_probed", treat_probes_as_refused),
+    "unacknowledged messages are not resent": wrap(Link, "_flush_session", never_resend),
+    "messages do not count as liveness": wrap(
+        FailureDetector, "record_contact", lambda original, probing, row, now_ms: None
+    ),
+    "a local pause counts as peer silence": wrap(FailureDetector, "detect_pause", ignore_local_pause),
+    "an accepted probe counts as refused": wrap(FailureDetector, "handle_probe_result", treat_probes_as_refused),
     "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, probing: None),
-    "differing member lists are not compared": wrap(Joining, "on_view", lambda on_view, joining, row, now_ms: None),
+    "differing member lists are not compared": wrap(
+        Joining, "compare_views", lambda on_view, joining, row, now_ms: None
+    ),
     "join requests are not retried": wrap(Joining, "_retry", lambda retry, joining, now_ms: None),
-    "a node declared dead is not notified": wrap(Joining, "on_ghost", lambda on_ghost, joining, gone, now_ms: None),
+    "a node declared dead is not notified": wrap(
+        Joining, "notify_dead_sender", lambda on_ghost, joining, gone, now_ms: None
+    ),
 }
 METHODS: dict[str, Patch] = {**MEMBERSHIP_MUTATIONS, **ENGINE_MUTATIONS}
 """All method mutations, keyed by the bug that they introduce."""

@@ -139,7 +139,8 @@ def check_majority(observations: Observations, runs: list[Run], minority: Iterab
         was_cut_in = first.began_s <= cut.since_s <= (first.ended_s or cut.since_s) + REPORT_DELAY_S
         if first is not run and not was_cut_in:  # a run that the cut interrupted has an unknown result
             violations.append(
-                f"P4: occurrence {run.occurrence} at {first.node}, {run.began_s - first.began_s:.3f} s later at {run.node}"
+                f"P4: occurrence {run.occurrence} at {first.node}, {run.began_s - first.began_s:.3f} s later at "
+                f"{run.node}"
             )
     return violations
 
@@ -160,7 +161,8 @@ def summary(observations: Observations, runs: list[Run]) -> str:
     repeat_count = sum(1 for run in runs if run.task == "work") - len(jobs)
     occurrences = [run.occurrence for run in runs if run.task == "ring"]
     return (
-        f"{outcome_counts['accepted']} accepted, {outcome_counts['unsure']} unsure, {outcome_counts['refused']} refused; "
+        f"{outcome_counts['accepted']} accepted, {outcome_counts['unsure']} unsure, {outcome_counts['refused']} "
+        "refused; "
         f"{repeat_count} runs repeated; "
         f"{len(set(occurrences))} scheduled runs, {len(occurrences) - len(set(occurrences))} of them on two sides"
     )

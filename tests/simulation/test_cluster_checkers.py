@@ -219,13 +219,13 @@ CALL_BUGS: dict[str, tuple[str, Any]] = {
 }
 BUGS: dict[str, tuple[str, Patch]] = {
     **{message: (guarantee, wrap(Engine, "call", change)) for message, (guarantee, change) in CALL_BUGS.items()},
-    "a caller gets no reply": ("P7", wrap(Outbox, "answer", drop_replies)),
-    "a caller gets the wrong result": ("P7", wrap(Outbox, "answer", return_wrong_result)),
-    "a retry uses the report of another run": ("P2", wrap(Engine, "finished", swap_retry_report)),
-    "reports are dropped": ("P1|P6", wrap(Engine, "finished", drop_reports)),
+    "a caller gets no reply": ("P7", wrap(Outbox, "reply", drop_replies)),
+    "a caller gets the wrong result": ("P7", wrap(Outbox, "reply", return_wrong_result)),
+    "a retry uses the report of another run": ("P2", wrap(Engine, "handle_finished", swap_retry_report)),
+    "reports are dropped": ("P1|P6", wrap(Engine, "handle_finished", drop_reports)),
     "a job runs twice": ("P2", wrap(SimExecutor, "submit", run_twice)),
-    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_carry_out", skip_child_jobs)),
-    "occurrences are skipped": ("P4", wrap(SimNode, "_carry_out", skip_occurrences)),
+    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(SimNode, "_execute_effect", skip_child_jobs)),
+    "occurrences are skipped": ("P4", wrap(SimNode, "_execute_effect", skip_occurrences)),
 }
 
 

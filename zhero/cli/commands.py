@@ -388,7 +388,8 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
         print(
-            f"{_pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will run again"
+            f"{_pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will "
+            "run again"
         )
         return True
     return _report_if_failed(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")

@@ -200,7 +200,10 @@ class _UnresolvedAdapter:
     """The adapter for an annotation that cannot be evaluated at runtime. Plain data still passes through."""
 
     def __init__(self, hint: object, reason: str) -> None:
-        self._reason = f"its annotation {hint!r} cannot be resolved ({reason}): define and import it at the top level of the module"
+        self._reason = (
+            f"its annotation {hint!r} cannot be resolved ({reason}): define and import it at the top level of the "
+            "module"
+        )
 
     def is_instance(self, value: object) -> bool:
         return False

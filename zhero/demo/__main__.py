@@ -158,7 +158,8 @@ def _show_run(outcome: DemoOutcome, evaluation: DemoEvaluation, loop_s: float, s
     delayed_run = find_delayed_run(outcome.entries)
     if delayed_run is not None:
         screen.print_line(
-            f"the delayed job ran on {delayed_run[0]}, {delayed_run[1] - outcome.delayed_due_at_s:.2f} s after it was due"
+            f"the delayed job ran on {delayed_run[0]}, {delayed_run[1] - outcome.delayed_due_at_s:.2f} s after it "
+            "was due"
         )
     screen.print_line(
         f"cluster: {outcome.duration_s:.1f} s, including two kills and recovery; plain loop: {loop_s:.1f} s"

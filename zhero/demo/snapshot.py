@@ -68,7 +68,10 @@ class DemoSnapshot:
             f"{name}{'*' if owner else ''} {state if state != 'alive' else runs}"
             for name, state, owner, _, runs, *_ in self.rows()
         )
-        return f"{self.elapsed_s:5.1f} s  {self.finished}/{self.total} files | {members or 'no members'} | {self.format_queues()}"
+        return (
+            f"{self.elapsed_s:5.1f} s  {self.finished}/{self.total} files | {members or 'no members'} | "
+            f"{self.format_queues()}"
+        )
 
     def _members(self) -> tuple[MemberView, ...]:
         return () if self.view is None else self.view.members

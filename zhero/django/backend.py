@@ -290,7 +290,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 (job,) = await enqueue_all(hub, backend_task.name, [wire_params], routed)
             except TaskNotFound as error:
                 raise TaskNotFound(
-                    f"no running process has loaded the task {backend_task.name}: define or import it in the tasks.py of an "
+                    f"no running process has loaded the task {backend_task.name}: define or import it in the "
+                    "tasks.py of an "
                     "installed application, then restart the web server or `manage.py zhero`"
                 ) from error
             return job.id

@@ -25,7 +25,7 @@ Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
 SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried")
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
-UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
+UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "replaces", "follows", "unique", "steps", "result_step")
 """The remaining fields of `Enqueue`, except `jobs`. A call that sets any of them is never batched."""
 
 _get_shared_fields, _get_unbatchable_fields = attrgetter(*SHARED_FIELDS), attrgetter(*UNBATCHABLE_FIELDS)

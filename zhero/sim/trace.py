@@ -138,7 +138,8 @@ class TraceStep:
 
     def format_lines(self, max_items: int = _LIST_MAX_COUNT) -> Iterator[str]:
         """Yield the trace lines of this step, showing at most `max_items` items of each list."""
-        yield f"{self.at_us / 1000:>11.3f} → {self.node} {self.method} {format_value(self.argument, max_items)}".rstrip()
+        argument = format_value(self.argument, max_items)
+        yield f"{self.at_us / 1000:>11.3f} → {self.node} {self.method} {argument}".rstrip()
         for name, entry in self.entries:
             yield f"{'':>11} · {name}: {format_value(entry, max_items)}"
         for effect in self.effects:

@@ -51,7 +51,8 @@ def identify_code(function: object) -> tuple[str, str]:
 def _canonical(value: object) -> str:
     """Describe compiled code without its location, and independently of the hash seed."""
     if isinstance(value, CodeType):
-        return f"{value.co_code!r} {value.co_names} {value.co_varnames} {[_canonical(constant) for constant in value.co_consts]}"
+        constants = [_canonical(constant) for constant in value.co_consts]
+        return f"{value.co_code!r} {value.co_names} {value.co_varnames} {constants}"
     if isinstance(value, frozenset):
         return str(sorted(map(repr, cast("frozenset[object]", value))))
     return repr(value)

@@ -417,7 +417,8 @@ class TaskInternals:
         if not names and is_bound_method:
             raise TaskInvalid(
                 f"task {self.name}: executor='process': a child process cannot import a bound method: assign the task "
-                f"at the top level of {self._declaration.__module__}, as in `{self.name} = obj.{self._declaration.__name__}`"
+                f"at the top level of {self._declaration.__module__}, as in `{self.name} = "
+                f"obj.{self._declaration.__name__}`"
             )
         if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
             raise TaskInvalid(

@@ -13,7 +13,7 @@ from collections import deque
 from typing import Literal, Self
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema import events as facts
+from ..core.schema import events as engine_events
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.values import Failure
@@ -271,84 +271,84 @@ class Events:
                 pass
 
 
-def to_public_event(core_event: facts.EngineEvent) -> Event | None:
+def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
     """Convert a core event to its public event. Return None for events that are only logged."""
     match core_event:
-        case facts.JobQueued(job, task, _, _, key):
+        case engine_events.JobQueued(job, task, _, _, key):
             return _job_event("queued", job, key, task)
-        case facts.JobMerged(job, task, _, _, key):
+        case engine_events.JobMerged(job, task, _, _, key):
             return _job_event("merged", job, key, task)
-        case facts.JobStarted(job, task, _, attempt, key):
+        case engine_events.JobStarted(job, task, _, attempt, key):
             return _job_event("started", job, key, task, attempt)
-        case facts.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
+        case engine_events.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
             return _job_event("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
-        case facts.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
+        case engine_events.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
             return _job_event(status.value, job, key, task, attempt, ran_ms, failure)
-        case facts.TaskPaused(task, where, _, _, lifted):
+        case engine_events.TaskPaused(task, where, _, _, lifted):
             return TaskEvent("resumed" if lifted else "paused", task, format_where(where))
-        case facts.OccurrenceSkipped(task, due_at_ms, reason):
+        case engine_events.OccurrenceSkipped(task, due_at_ms, reason):
             return TaskEvent("left_out", task, f"{format_timestamp(due_at_ms)}: {reason}")
-        case facts.TaskScheduled(task, run_in_ms, _, _):
+        case engine_events.TaskScheduled(task, run_in_ms, _, _):
             return TaskEvent("scheduled", task, f"next in {run_in_ms} ms")
-        case facts.TaskUnscheduled(task, reason):
+        case engine_events.TaskUnscheduled(task, reason):
             return TaskEvent("unscheduled", task, reason)
-        case facts.TaskMissing(task, waiting):
+        case engine_events.TaskMissing(task, waiting):
             return TaskEvent("missing", task, f"{waiting} jobs wait")
-        case facts.TaskMixed(task, others, _):
+        case engine_events.TaskMixed(task, others, _):
             return TaskEvent("mixed", task, f"{others} members have another definition")
-        case facts.FunctionMissing(task, function, replacement):
+        case engine_events.FunctionMissing(task, function, replacement):
             return TaskEvent("renamed", task, f"{replacement} runs in place of {function}")
-        case facts.DeadLetterDropped() | facts.ReportIgnored() | facts.PeerMisbehaved():
+        case engine_events.DeadLetterDropped() | engine_events.ReportIgnored() | engine_events.PeerMisbehaved():
             return None
         case _:
             return _cluster_event(core_event)
 
 
-def _cluster_event(core_event: facts.EngineEvent) -> Event | None:
+def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
     match core_event:
-        case facts.PeerJoined(member, joined):
+        case engine_events.PeerJoined(member, joined):
             return _member_event("joined", member, f"number {joined}")
-        case facts.PeerSuspected(member, dead_in_ms):
+        case engine_events.PeerSuspected(member, dead_in_ms):
             return _member_event("suspected", member, f"dead in {dead_in_ms} ms")
-        case facts.SuspicionCleared(member):
+        case engine_events.SuspicionCleared(member):
             return _member_event("refuted", member)
-        case facts.PeerDied(member, cause):
+        case engine_events.PeerDied(member, cause):
             return _member_event("died", member, cause.value)
-        case facts.PeerLeft(member):
+        case engine_events.PeerLeft(member):
             return _member_event("left", member)
-        case facts.PeerLagging(member, age_ms, lagging):
+        case engine_events.PeerLagging(member, age_ms, lagging):
             return _member_event("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
-        case facts.PeerUnresponsive(member, waited_ms, is_over):
+        case engine_events.PeerUnresponsive(member, waited_ms, is_over):
             return _member_event("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
-        case facts.Joined(joined, others):
+        case engine_events.Joined(joined, others):
             return NodeEvent("joined", f"number {joined}, {others} others")
-        case facts.ProcessPaused(duration_ms):
+        case engine_events.ProcessPaused(duration_ms):
             return NodeEvent("paused", f"{duration_ms} ms")
-        case facts.MembershipConfirmed():
+        case engine_events.MembershipConfirmed():
             return NodeEvent("confirmed")
-        case facts.MajorityLost(reason):
+        case engine_events.MajorityLost(reason):
             return NodeEvent("majority_lost", reason)
-        case facts.MajorityRegained():
+        case engine_events.MajorityRegained():
             return NodeEvent("majority_found")
-        case facts.Rejoined(incarnation):
+        case engine_events.Rejoined(incarnation):
             return NodeEvent("reborn", f"life {incarnation.rejoin_count}")
-        case facts.IdentityTaken(other):
+        case engine_events.IdentityTaken(other):
             return NodeEvent("identity_taken", f"{other.name} at {other.endpoint}")
-        case facts.OwnerChanged(owner, epoch, is_local):
+        case engine_events.OwnerChanged(owner, epoch, is_local):
             return _member_event("owner_changed", owner, f"epoch {epoch}{', this node' if is_local else ''}")
-        case facts.TakeoverCompleted(name, jobs):
+        case engine_events.TakeoverCompleted(name, jobs):
             return NodeEvent("took_over", name, jobs)
-        case facts.JobsInDoubt(name, jobs):
+        case engine_events.JobsInDoubt(name, jobs):
             return NodeEvent("doubtful", name, jobs)
-        case facts.Degraded(jobs):
+        case engine_events.Degraded(jobs):
             return NodeEvent("degraded", jobs=jobs)
-        case facts.Recovered(jobs):
+        case engine_events.Recovered(jobs):
             return NodeEvent("recovered", jobs=jobs)
-        case facts.DiskFull(is_over):
+        case engine_events.DiskFull(is_over):
             return NodeEvent("disk_has_room" if is_over else "disk_full")
-        case facts.DiskFailed(reason) | facts.JournalLost(reason):
+        case engine_events.DiskFailed(reason) | engine_events.JournalLost(reason):
             return NodeEvent("disk_failed", reason)
-        case facts.JournalLate(is_over):
+        case engine_events.JournalLate(is_over):
             return NodeEvent("journal_caught_up" if is_over else "journal_late")
         case _:
             return None

@@ -78,14 +78,14 @@ def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> No
 
 def test_healthy_setup_has_only_ok_findings() -> None:
     entries = (LocalEntry(entry("web-1"), ONE, True), LocalEntry(entry("web-2", TWO), TWO, True))
-    findings = evaluate(observations(shown=entries, answers={ONE: WEB_1, TWO: WEB_2}))
+    findings = evaluate(observations(entries=entries, results={ONE: WEB_1, TWO: WEB_2}))
     assert {(item.level, item.advice) for item in findings} == {("ok", "")}
     assert [item.what for item in findings] == [
         *("versions", "settings", "descriptors", "runtime directory", "bind"),
         *("node web-1", "node web-2", "cluster"),
     ]
     assert (
-        finding_for("cluster", observations(answers={ONE: WEB_1})).found == "2 members, and all responding nodes agree"
+        finding_for("cluster", observations(results={ONE: WEB_1})).found == "2 members, and all responding nodes agree"
     )
 
 
@@ -155,7 +155,7 @@ def test_settings_are_listed_with_their_origins(monkeypatch: pytest.MonkeyPatch)
 )
 def test_descriptor_limit_is_checked_against_cluster_size(limit: int | None, members: int, level: str) -> None:
     many = replace(WEB_1, members={str(number): f"web-{number}" for number in range(members)})
-    result = finding_for("descriptors", observations(limit, answers={ONE: many}))
+    result = finding_for("descriptors", observations(limit, results={ONE: many}))
     assert result.level == level
     assert ("ulimit -n" in result.advice) is (level != "ok")
 
@@ -166,11 +166,12 @@ def test_unusable_runtime_directory_is_reported() -> None:
         RuntimeDirState("/tmp/zhero-7", True, "open to others: chmod 700 it"),
     )
     for places, level in (((bad,), "problem"), ((good, bad), "warning"), ((good, good), "ok")):
-        result = finding_for("runtime directory", observations(places=places))
+        result = finding_for("runtime directory", observations(runtime_dirs=places))
         assert result.level == level
         assert (result.found == bad.error) is (level != "ok")
     assert (
-        finding_for("runtime directory", observations(places=(RuntimeDirState("/run/zhero", False),) * 2)).level == "ok"
+        finding_for("runtime directory", observations(runtime_dirs=(RuntimeDirState("/run/zhero", False),) * 2)).level
+        == "ok"
     )
 
 
@@ -196,7 +197,7 @@ def test_journal_check_uses_the_data_directory(project: Path) -> None:
 
 def test_stale_entry_is_reported_once_as_a_warning() -> None:
     entries = LocalEntry(entry("web-9"), ONE, is_running=False)
-    observed = observations(shown=(entries,), answers={ONE: REFUSED})
+    observed = observations(entries=(entries,), results={ONE: REFUSED})
     assert isinstance(observed.setup, SetupState)
     assert stale_entries(observed.setup) == [entries]
     result = finding_for("entry web-9", observed)
@@ -214,7 +215,7 @@ def test_stale_entry_is_reported_once_as_a_warning() -> None:
     ],
 )
 def test_entry_of_a_possibly_live_node_is_not_stale(is_running: bool, answers: dict[str, NodeProbe]) -> None:
-    observed = observations(shown=(LocalEntry(entry("web-9"), ONE, is_running),), answers=answers)
+    observed = observations(entries=(LocalEntry(entry("web-9"), ONE, is_running),), results=answers)
     assert isinstance(observed.setup, SetupState)
     assert stale_entries(observed.setup) == []
 
@@ -271,7 +272,7 @@ def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], i
 def test_seed_level_depends_on_which_addresses_respond(
     seed: SeedState, answers: dict[str, NodeProbe], level: str, word: str
 ) -> None:
-    result = finding_for(f"seed {seed.name}", observations(seeds=(seed,), answers=answers))
+    result = finding_for(f"seed {seed.name}", observations(seeds=(seed,), results=answers))
     assert result.level == level
     assert word in result.found
     assert bool(result.advice) is (level != "ok")
@@ -281,7 +282,7 @@ def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
     for answer, word in ((REFUSED, "start a node"), (NodeProbe("does not answer"), "cluster garden")):
         assert (
             word
-            in finding_for(f"seed {ONE}", observations(seeds=(SeedState(ONE, (ONE,)),), answers={ONE: answer})).advice
+            in finding_for(f"seed {ONE}", observations(seeds=(SeedState(ONE, (ONE,)),), results={ONE: answer})).advice
         )
 
 
@@ -291,9 +292,9 @@ def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
         ({"version": "0.2.0"}, "warning", ["zhero 0.2.0", "zhero 0.1.0"]),
         ({"ahead_ms": 900}, "ok", ["900 ms ahead", "+/- 2 ms"]),
         ({"ahead_ms": -1_500}, "warning", ["1500 ms behind", "NTP"]),
-        ({"ahead_ms": -1_500, "within_ms": 600}, "ok", ["1500 ms behind"]),
+        ({"ahead_ms": -1_500, "uncertainty_ms": 600}, "ok", ["1500 ms behind"]),
         ({"ahead_ms": 3_600_000}, "problem", ["3600000 ms ahead"]),
-        ({"ahead_ms": 1, "within_ms": 2}, "ok", ["its clock is in sync"]),
+        ({"ahead_ms": 1, "uncertainty_ms": 2}, "ok", ["its clock is in sync"]),
         ({"ahead_ms": None}, "ok", []),
         ({"members": None}, "problem", ["does not report its member list"]),
     ],
@@ -301,18 +302,18 @@ def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
 def test_responding_node_is_checked_for_version_and_clock(
     changes: dict[str, Any], level: str, words: list[str]
 ) -> None:
-    result = finding_for("node web-1", observations(answers={ONE: replace(WEB_1, **changes)}))
+    result = finding_for("node web-1", observations(results={ONE: replace(WEB_1, **changes)}))
     assert result.level == level
     for word in words:
         assert word in f"{result.found} {result.advice}"
 
 
 def test_node_that_reports_no_time_gets_no_clock_finding() -> None:
-    assert "clock" not in finding_for("node web-1", observations(answers={ONE: replace(WEB_1, ahead_ms=None)})).found
+    assert "clock" not in finding_for("node web-1", observations(results={ONE: replace(WEB_1, ahead_ms=None)})).found
 
 
 def test_node_with_two_endpoints_is_reported_once() -> None:
-    observed = observations(seeds=(SeedState(TWO, (TWO,)),), answers={ONE: WEB_1, TWO: WEB_1})
+    observed = observations(seeds=(SeedState(TWO, (TWO,)),), results={ONE: WEB_1, TWO: WEB_1})
     assert finding_for("node web-1", observed).level == "ok"
 
 
@@ -328,7 +329,8 @@ def test_known_member_that_does_not_respond_is_a_problem(
     answer: NodeProbe, lagging: tuple[str, ...], word: str
 ) -> None:
     result = finding_for(
-        "node web-2", observations(known={TWO: "web-2"}, answers={ONE: replace(WEB_1, lagging=lagging), TWO: answer})
+        "node web-2",
+        observations(discovered={TWO: "web-2"}, results={ONE: replace(WEB_1, lagging=lagging), TWO: answer}),
     )
     assert result.level == "problem"
     assert TWO in result.found
@@ -341,14 +343,14 @@ def test_known_member_that_does_not_respond_is_a_problem(
         ({}, {"members": {"2": "web-2"}}, "problem", "web-2 sees web-2"),
         ({"suspects": ("web-2",)}, {}, "warning", "no recent heartbeat from web-2"),
         ({"silent": ("web-2",)}, {}, "warning", "web-2 did not reply"),
-        ({"late": ("web-2",)}, {}, "warning", "lagging on web-2"),
+        ({"lagging": ("web-2",)}, {}, "warning", "lagging on web-2"),
         ({"members": None}, {}, "ok", "2 members"),
     ],
 )
 def test_cluster_finding_reports_disagreement_and_unhealthy_members(
     first: dict[str, Any], second: dict[str, Any], level: str, word: str
 ) -> None:
-    result = finding_for("cluster", observations(answers={ONE: replace(WEB_1, **first), TWO: replace(WEB_2, **second)}))
+    result = finding_for("cluster", observations(results={ONE: replace(WEB_1, **first), TWO: replace(WEB_2, **second)}))
     assert result.level == level
     assert word in result.found
 

@@ -70,7 +70,7 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
 def test_explain_lists_every_setting() -> None:
     settings = resolve()
     assert {name for name, _, _ in settings.explain()} == {*Settings.__dataclass_fields__} - {
-        *("origins", "identity", "takes_a_slot", "is_journal_optional", "project", "title")
+        *("origins", "identity", "uses_journal_slot", "is_journal_optional", "project", "title")
     }
     assert all(getattr(settings, name) == value for name, value, _ in settings.explain())
 

@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import pytest
 
-from zhero.core.schema import events as facts
+from zhero.core.schema import events as engine_events
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.values import Failure, Status
@@ -41,38 +41,38 @@ VALUES: dict[str, Any] = {
     "failure": Failure("ValueError", "no luck"),
     "status": Status.FAILED,
     "ran_ms": 7,
-    "why": "stopped",
+    "reason": "stopped",
     "waiting": 3,
     "peer": INCARNATION,
-    "what": "sent a Pong",
+    "detail": "sent a Pong",
     "member": MEMBER,
-    "joined": 4,
+    "join_number": 4,
     "dead_in_ms": 900,
-    "how": facts.DeathCause.REFUSED,
+    "cause": engine_events.DeathCause.REFUSED,
     "age_ms": 1_500,
     "lagging": True,
     "waited_ms": 10_000,
     "others": 2,
-    "span_ms": 3_000,
-    "life": INCARNATION,
+    "duration_ms": 3_000,
+    "incarnation": INCARNATION,
     "other": MEMBER,
     "owner": MEMBER,
     "epoch": 3,
-    "mine": False,
+    "is_self": False,
     "name": "web-2",
     "jobs": 6,
-    "copies": 2,
+    "replicas": 2,
     "is_over": False,
-    "instant": 1_800_000_000_000,
+    "scheduled_at_ms": 1_800_000_000_000,
     "where": b"\x81\xa1n\x07",
     "since_ms": 1_000,
     "replaced": True,
     "ends_in_ms": 0,
     "function": "shop:add",
-    "instead": "shop:plus",
+    "replacement": "shop:plus",
 }
-EVENT_TYPES: tuple[type[Any], ...] = get_args(facts.EngineEvent)
-LOG_ONLY = {facts.DeadLetterDropped, facts.ReportIgnored, facts.PeerMisbehaved}
+EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
+LOG_ONLY = {engine_events.DeadLetterDropped, engine_events.ReportIgnored, engine_events.PeerMisbehaved}
 
 
 def engine_event(kind: type[Any], **overrides: Any) -> Any:
@@ -103,39 +103,42 @@ def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> No
     ("source", "expected"),
     [
         (
-            engine_event(facts.PeerJoined),
+            engine_event(engine_events.PeerJoined),
             MemberEvent("joined", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "number 4"),
         ),
         (
-            engine_event(facts.PeerDied),
+            engine_event(engine_events.PeerDied),
             MemberEvent("died", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "refused"),
         ),
-        (engine_event(facts.PeerLeft), MemberEvent("left", "web-1", INCARNATION.node.hex(), MEMBER.endpoint)),
+        (engine_event(engine_events.PeerLeft), MemberEvent("left", "web-1", INCARNATION.node.hex(), MEMBER.endpoint)),
         (
-            engine_event(facts.PeerLagging),
+            engine_event(engine_events.PeerLagging),
             MemberEvent("lagging", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "1500 ms"),
         ),
         (
-            engine_event(facts.PeerLagging, lagging=False),
+            engine_event(engine_events.PeerLagging, lagging=False),
             MemberEvent("recovered", "web-1", INCARNATION.node.hex(), MEMBER.endpoint),
         ),
-        (engine_event(facts.Joined), NodeEvent("joined", "number 4, 2 others")),
+        (engine_event(engine_events.Joined), NodeEvent("joined", "number 4, 2 others")),
         (
-            engine_event(facts.OwnerChanged),
+            engine_event(engine_events.OwnerChanged),
             MemberEvent("owner_changed", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "epoch 3"),
         ),
         (
-            engine_event(facts.OwnerChanged, mine=True),
+            engine_event(engine_events.OwnerChanged, is_self=True),
             MemberEvent("owner_changed", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "epoch 3, this node"),
         ),
-        (engine_event(facts.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
-        (engine_event(facts.Degraded), NodeEvent("degraded", jobs=6)),
-        (engine_event(facts.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
-        (engine_event(facts.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),
-        (engine_event(facts.JobRetried), JobEvent("retried", f"{17:032x}", "add", 2, 0, "ValueError: no luck")),
-        (engine_event(facts.JobRetried, snoozed=True, failure=None), JobEvent("snoozed", f"{17:032x}", "add", 2)),
-        (engine_event(facts.JobFinished), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
-        (engine_event(facts.TaskMissing), TaskEvent("missing", "add", "3 jobs wait")),
+        (engine_event(engine_events.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
+        (engine_event(engine_events.Degraded), NodeEvent("degraded", jobs=6)),
+        (engine_event(engine_events.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
+        (engine_event(engine_events.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),
+        (engine_event(engine_events.JobRetried), JobEvent("retried", f"{17:032x}", "add", 2, 0, "ValueError: no luck")),
+        (
+            engine_event(engine_events.JobRetried, snoozed=True, failure=None),
+            JobEvent("snoozed", f"{17:032x}", "add", 2),
+        ),
+        (engine_event(engine_events.JobFinished), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
+        (engine_event(engine_events.TaskMissing), TaskEvent("missing", "add", "3 jobs wait")),
     ],
     ids=str,
 )
@@ -146,19 +149,23 @@ def test_engine_event_converts_to_the_expected_public_event(source: Any, expecte
 @pytest.mark.parametrize(
     ("source", "level", "text"),
     [
-        (engine_event(facts.OwnerChanged), logging.INFO, "· owner elected node=web-1 node_id=00010203 term=3"),
+        (engine_event(engine_events.OwnerChanged), logging.INFO, "· owner elected node=web-1 node_id=00010203 term=3"),
         (
-            engine_event(facts.OwnerChanged, mine=True),
+            engine_event(engine_events.OwnerChanged, is_self=True),
             logging.INFO,
             "· owner elected node=web-1 node_id=00010203 term=3: this node",
         ),
-        (engine_event(facts.TakeoverCompleted), logging.INFO, "· failover complete from=web-2 jobs=6"),
+        (engine_event(engine_events.TakeoverCompleted), logging.INFO, "· failover complete from=web-2 jobs=6"),
         (
-            engine_event(facts.Degraded),
+            engine_event(engine_events.Degraded),
             logging.WARNING,
             "! jobs under-replicated jobs=6: they have fewer backups than configured",
         ),
-        (engine_event(facts.Degraded, jobs=0), logging.INFO, "· replication restored: no job is under-replicated"),
+        (
+            engine_event(engine_events.Degraded, jobs=0),
+            logging.INFO,
+            "· replication restored: no job is under-replicated",
+        ),
     ],
     ids=str,
 )
@@ -168,7 +175,7 @@ def test_owner_failover_and_replication_log_lines(source: Any, level: int, text:
 
 @pytest.mark.parametrize("status", Status)
 def test_every_job_status_is_an_event_kind(status: Status) -> None:
-    public_event = to_public_event(engine_event(facts.JobFinished, status=status))
+    public_event = to_public_event(engine_event(engine_events.JobFinished, status=status))
     assert isinstance(public_event, JobEvent)
     assert public_event.kind in get_args(module.JobEventKind)
 

@@ -627,15 +627,15 @@ class Assignments:
         Raises:
             Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
         """
-        flow = self.flow_control
+        flow_control = self.flow_control
         pending = (
             self._started,
             self._progress,
             self._reports,
             self._queued,
             self._newly_local,
-            flow.waiting,
-            flow.throttled,
+            flow_control.waiting,
+            flow_control.throttled,
         )
         if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):
             raise Bug(f"assignments have pending work that is not flagged: {pending}")

@@ -185,7 +185,10 @@ class WorkflowRunner:
         result = self._codec.join([result_of(log.shard.record_of(job)) for job in jobs])
         max_bytes = self._limits.payload_max_bytes
         if len(result) > max_bytes:
-            reason = f"the results of the elements total {len(result)} bytes, more than the {max_bytes} allowed (max_payload)"
+            reason = (
+                f"the results of the elements total {len(result)} bytes, more than the {max_bytes} allowed "
+                "(max_payload)"
+            )
             self._reject_step(log, graph, number, f"{reason}: store large data elsewhere and return its key", now_ms)
             return
         self._finish_without_run(log, graph, graph.jobs[number], Outcome(Status.SUCCEEDED, result), now_ms)
@@ -217,7 +220,10 @@ class WorkflowRunner:
         params = self._codec.fill(record.params, values) if values else record.params
         max_bytes = self._limits.payload_max_bytes
         if len(params) > max_bytes:
-            reason = f"the arguments with the results of earlier steps are {len(params)} bytes, more than the {max_bytes} allowed"
+            reason = (
+                f"the arguments with the results of earlier steps are {len(params)} bytes, more than the "
+                f"{max_bytes} allowed"
+            )
             self._reject_step(
                 log, graph, number, f"{reason} (max_payload): store large data elsewhere and return its key", now_ms
             )

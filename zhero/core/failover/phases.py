@@ -120,7 +120,8 @@ class PhaseTracker:
             history.append(f"{phase.value} at {now_ms} ms")
             if phase not in TRANSITIONS[previous_phase]:
                 raise Bug(
-                    f"illegal transition {previous_phase.value} -> {phase.value} of {shard_id}: {self.describe_history(shard_id)}"
+                    f"illegal transition {previous_phase.value} -> {phase.value} of {shard_id}: "
+                    f"{self.describe_history(shard_id)}"
                 )
         for shard_id in self._histories.keys() - self.phases.keys():
             if len(self._histories) > HISTORY_MAX_COUNT * max(1, len(self.phases)):

@@ -540,7 +540,8 @@ class JobStore:
         elif (
             record.header.scope == "all" and not record.parent and not record.target and outcome.status in _RAN_STATUSES
         ):
-            child_outcomes = {}  # the child jobs ran under another primary; their outcomes may arrive with its stored results
+            # The child jobs ran under another primary. Their outcomes may arrive with its stored results.
+            child_outcomes = {}
         if record.header.result_ttl_ms > 0:
             self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms)
         if job in self.keyed:

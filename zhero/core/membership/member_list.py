@@ -437,7 +437,8 @@ class MemberList:
             self._incarnation_by_node
         ) != len(self.members):
             raise Bug(
-                f"the node index {list(self._incarnation_by_node.values())} does not match the members {list(self.members)}"
+                f"the node index {list(self._incarnation_by_node.values())} does not match the members "
+                f"{list(self.members)}"
             )
         if any(incarnation in self.members for incarnation in self.departed):
             raise Bug("a member is both live and departed")

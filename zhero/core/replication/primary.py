@@ -488,7 +488,8 @@ class Replicator:
             for incarnation, backup in log.backups.items():
                 if incarnation not in self._member_list or backup.acked_index > log.last_index:
                     raise Bug(
-                        f"invalid backup {incarnation} of {log.id}: acked={backup.acked_index} last_index={log.last_index}"
+                        f"invalid backup {incarnation} of {log.id}: acked={backup.acked_index} "
+                        f"last_index={log.last_index}"
                     )
 
 

@@ -54,6 +54,7 @@ def ensure_descriptors() -> None:
         used = 0
     if effective_limit - used < REQUIRED_FREE_COUNT:
         raise ConfigError(
-            f"too few file descriptors: the limit is {effective_limit}, {used} are in use, and a node needs {REQUIRED_FREE_COUNT} more. "
+            f"too few file descriptors: the limit is {effective_limit}, {used} are in use, and a node needs "
+            f"{REQUIRED_FREE_COUNT} more. "
             f"Raise the limit with `ulimit -n {TARGET_LIMIT_COUNT}`, or with LimitNOFILE= in a systemd service"
         )

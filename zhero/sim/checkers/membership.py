@@ -439,11 +439,20 @@ def find_disagreement(nodes: Iterable[SimNode]) -> str:
             if incarnation not in truth:
                 return f"{node.address} still lists {status.member.name} {format_value(incarnation)}, which has exited"
             if status.state is not MemberState.ALIVE:
-                return f"{node.address} believes that {truth[incarnation]} {format_value(incarnation)} is {status.state.value}"
+                return (
+                    f"{node.address} believes that {truth[incarnation]} {format_value(incarnation)} is "
+                    f"{status.state.value}"
+                )
             if status.lagging:
                 return f"{node.address} believes that {truth[incarnation]} {format_value(incarnation)} is lagging"
             if tasks.setdefault(incarnation, status.tasks) != status.tasks:
-                return f"{node.address} disagrees with another node about the tasks of {truth[incarnation]} {format_value(incarnation)}"
+                return (
+                    f"{node.address} disagrees with another node about the tasks of {truth[incarnation]} "
+                    f"{format_value(incarnation)}"
+                )
             if status.join_number < 1 or numbers.setdefault(incarnation, status.join_number) != status.join_number:
-                return f"{truth[incarnation]} {format_value(incarnation)} has join number {status.join_number} on {node.address}, not {numbers[incarnation]}"
+                return (
+                    f"{truth[incarnation]} {format_value(incarnation)} has join number {status.join_number} on "
+                    f"{node.address}, not {numbers[incarnation]}"
+                )
     return ""

@@ -233,7 +233,10 @@ class OccurrenceChecker:
         spec = self._spec(history.task)
         period_us = spec.frequency_ms * 1_000_000_000 // (1_000_000 + self._drift_ppm) - _ROUNDING_US
         if not spec.fixed_rate and at_us - run_record.ended_us < period_us:
-            return f"occurrence {number} started only {(at_us - run_record.ended_us) // 1000} ms after {series.number} ended"
+            return (
+                f"occurrence {number} started only {(at_us - run_record.ended_us) // 1000} ms after "
+                f"{series.number} ended"
+            )
         return ""
 
     def _find_cron_objection(self, series: _OccurrenceSeries, history: JobHistory, node: SimNode, at_us: int) -> str:

@@ -184,14 +184,15 @@ class ReplicaChecker:
                 continue
             if _queued(shard, primary_jobs) != _queued(replica, replica_jobs):
                 raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
-        for attribute in ("plans", "rounds", "parts", "keyed", "bytes", "last"):
+        for attribute in ("schedules", "occurrences", "broadcasts", "keyed", "bytes", "last_index"):
             if getattr(shard, attribute) != getattr(replica, attribute):
                 raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
         for primary_jobs, replica_jobs in ((shard.peek_records(), replica.peek_records()), (shard.dead, replica.dead)):
             job = _first_difference(primary_jobs, replica_jobs)
             if job is not None:
                 raise InvariantViolation(
-                    f"{format_value(primary_jobs.get(job))} of shard {name} is {format_value(replica_jobs.get(job))} in the replica",
+                    f"{format_value(primary_jobs.get(job))} of shard {name} is "
+                    f"{format_value(replica_jobs.get(job))} in the replica",
                     job,
                 )
 
@@ -482,7 +483,8 @@ class QueryChecker:
         if answer.total != len(expected) or len(listed) != count or not expected.keys() >= set(listed):
             missing = [job for job in expected if job not in listed]
             raise InvariantViolation(
-                f"{len(listed)} of {answer.total} jobs listed, expected {len(expected)}; missing {format_value(missing)}"
+                f"{len(listed)} of {answer.total} jobs listed, expected {len(expected)}; missing "
+                f"{format_value(missing)}"
             )
         for info in answer.jobs:
             known = self._job_model.state.jobs.get(info.job)
@@ -501,7 +503,8 @@ class QueryChecker:
         assigned_count = answer.queues["local"] + answer.queues["processing"]
         if sum(answer.queues.values()) != count or assigned_count != self._job_model.state.assigned_count:
             raise InvariantViolation(
-                f"job counts are {answer.queues}, expected {count} jobs with {self._job_model.state.assigned_count} assigned"
+                f"job counts are {answer.queues}, expected {count} jobs with "
+                f"{self._job_model.state.assigned_count} assigned"
             )
 
     def _check_stats(self, answer: Stats) -> None:

@@ -287,7 +287,7 @@ def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) ->
 def compacts_on_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Compact on every write, into chunks of a few jobs, and rewrite all chunks once half of their data is stale."""
     monkeypatch.setattr(journal, "COMPACT_AFTER_COUNT", 1)
-    for name, value in {"PORTION_BYTES": 400, "SLACK_BYTES": 0, "AGAIN_FACTOR": 0, "RECORD_BYTES": 40}.items():
+    for name, value in {"CHUNK_BYTES": 400, "SLACK_BYTES": 0, "REWRITE_FACTOR": 0, "RECORD_BYTES": 40}.items():
         monkeypatch.setattr(compaction, name, value)
 
 
@@ -1056,7 +1056,7 @@ def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pyt
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_FULL", is_full.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
-    monkeypatch.setattr("zhero.runtime.journal.journal.LOOK_S", 0.01)
+    monkeypatch.setattr("zhero.runtime.journal.journal.FREE_SPACE_CHECK_S", 0.01)
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
         is_full.set()
