@@ -308,7 +308,7 @@ class Conversation:
 
     def _name(self, job: JobId, name: str) -> JobId:
         self._ids[name], self._names[job] = job, name
-        child = child_job_id(job, ME.rejoin_count.node)
+        child = child_job_id(job, ME.incarnation.node)
         self._ids[f"{name}@n1"], self._names[child] = child, f"{name}@n1"
         return job
 

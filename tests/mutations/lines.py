@@ -63,8 +63,13 @@ LINES: dict[str, LineMutation] = {
     "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.takeover",
-        "shard_import.job_count += merge(shard_import.target, chunk.shifted(shard_import.clock_offset_ms), "
-        "shard_import.shard_id, now_ms, is_source_current=is_source_current)",
+        "shard_import.job_count += merge(\n"
+        "                shard_import.target,\n"
+        "                chunk.shifted(shard_import.clock_offset_ms),\n"
+        "                shard_import.shard_id,\n"
+        "                now_ms,\n"
+        "                is_source_current=is_source_current,\n"
+        "            )",
         "pass",
         "deaths",
     ),
@@ -160,7 +165,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "failover.takeover", "chunk.shifted(shard_import.clock_offset_ms)", "chunk.shifted(-20_000)"
     ),
     "a promoted backup uses the wrong clock offset": LineMutation(
-        "P3", "failover.handoff", "(chunk.shifted(self.clock_offset_ms) for", "(chunk.shifted(-20_000) for", "calm"
+        "P3", "failover.handoff", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
     ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
@@ -216,8 +221,10 @@ LINES: dict[str, LineMutation] = {
     "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
-        "self._queries.start(shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, "
-        "next_index)",
+        "self._queries.start(\n"
+        "                        shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, "
+        "next_index\n"
+        "                    )",
         "pass",
     ),
     "a shard stays frozen after a failed handoff": LineMutation(
@@ -234,7 +241,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a window update is not sent": LineMutation(
         "P6",
-        "dispatch.assignments",
+        "dispatch.flow_control",
         "                self._outbox.send_reliable(primary, WindowUpdate(None))",
         "                pass",
         "calm",
@@ -264,7 +271,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P7: replies are true ---
     "a replication timeout gets no reply": LineMutation(
-        "P7", "api.calls", 'self.reply(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
+        "P7", "api.replies", 'self.send(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
     ),
     "a member that died during a query is not named": LineMutation(
         "P7",
@@ -280,7 +287,7 @@ LINES: dict[str, LineMutation] = {
         "self._reply(request.caller, ActionResult(True))",
     ),
     "waiters are dropped when a job moves": LineMutation(
-        "P7", "api.calls", "self._ask_home(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
+        "P7", "api.calls", "self.jobs.route(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
     ),
     # --- limits ---
     "an assignment needs no free permit": LineMutation(

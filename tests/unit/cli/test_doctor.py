@@ -456,7 +456,15 @@ def test_fix_removes_a_stale_entry(own_runtime_dir: Path, capsys: Capture) -> No
     assert directory.entries() == []
 
 
-def test_refused_and_unresolvable_seeds_are_problems(capsys: Capture) -> None:
+def test_refused_and_unresolvable_seeds_are_problems(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    real_getaddrinfo = socket.getaddrinfo
+
+    def resolve_only_loopback(host: str, *args: Any, **options: Any) -> Any:
+        if host not in ("localhost", "127.0.0.1", "::1"):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return real_getaddrinfo(host, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_only_loopback)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         seed = f"tcp://localhost:{free.getsockname()[1]}"

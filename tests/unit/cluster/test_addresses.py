@@ -163,8 +163,9 @@ def test_ip_address_needs_no_lookup(endpoint: str, near: str) -> None:
 # --- probes -------------------------------------------------------------------------------------------------------
 
 
-def test_only_connection_refused_counts_as_refused() -> None:
+def test_only_connection_refused_counts_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         assert await is_refused(f"tcp://127.0.0.1:{free_port()}")
         with socket.socket() as bound, socket.socket() as mute:
             # A bound socket that is not listening refuses connections, like the port of a killed process.
@@ -194,8 +195,9 @@ def test_zeromq_socket_answers_a_probe_immediately() -> None:
     asyncio.run(main())
 
 
-def test_listener_closing_during_a_probe_counts_as_refused() -> None:
+def test_listener_closing_during_a_probe_counts_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         dying = socket.socket()
         dying.bind(("127.0.0.1", 0))
         dying.listen()

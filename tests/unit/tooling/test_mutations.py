@@ -27,8 +27,8 @@ def test_every_guarantee_has_line_mutations() -> None:
 @pytest.mark.parametrize(
     "mutation",
     [
-        LineMutation("P1", "dispatch.loans", "no such line", ""),
-        LineMutation("P1", "dispatch.loans", "self", ""),
+        LineMutation("P1", "dispatch.assignments", "no such line", ""),
+        LineMutation("P1", "dispatch.assignments", "self", ""),
         LineMutation("P1", "gone", "x", ""),
     ],
 )
@@ -69,7 +69,7 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(
-        LINES, "nothing can be read", LineMutation("P1", "dispatch.loans", "from __future__ import annotations", "}")
+        LINES, "nothing can be read", LineMutation("P1", "dispatch.assignments", "from __future__ import annotations", "}")
     )
     monkeypatch.setattr(command, "MUTATIONS", ["nothing can be read"])
     assert main(["--seeds", "1", "--jobs", "1"]) == 1

@@ -58,7 +58,7 @@ def result_of(peer: Peer, flow: JobId) -> Outcome:
         ([step(1, 2), step(2)], Refusal.PARAMS_INVALID),
         ([step(1, 1)], Refusal.PARAMS_INVALID),
         ([step(2)], Refusal.PARAMS_INVALID),
-        ([step(1), step(2, given=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
+        ([step(1), step(2, inputs=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
         ([step(1), step(2, 1, each="x")], Refusal.PARAMS_INVALID),
         ([step(1, element=True)], Refusal.PARAMS_INVALID),
         ([step(1, delay_ms=-1)], Refusal.PARAMS_INVALID),
@@ -107,8 +107,8 @@ def test_large_mapped_step_continues_after_failover() -> None:
     flow, request = enqueue_call(
         cluster,
         step(1),
-        step(2, 1, given=(StepInput("x", (1,)),), each="x"),
-        step(3, 2, given=(StepInput("xs", (2,)),)),
+        step(2, 1, inputs=(StepInput("x", (1,)),), each="x"),
+        step(3, 2, inputs=(StepInput("xs", (2,)),)),
     )
     assert isinstance(owner.ask_and_wait(request), Accepted)
     delayed = owner.engine.shards.delayed
