@@ -27,7 +27,7 @@ HERE = Path(__file__).parent
 DOCS = HERE.parent / "docs"
 MAP = DOCS / "internals" / "requirements.md"
 FAULTS = DOCS / "internals" / "faults.md"
-ATTACKS = DOCS / "internals" / "attacks.md"
+ATTACKS = DOCS / "internals" / "threat-model.md"
 BOUNDS = DOCS / "internals" / "bounds.md"
 
 PAGES = sorted(DOCS.rglob("*.md"))
