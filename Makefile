@@ -1,25 +1,25 @@
-# Needs make and a Python of at least 3.11; everything else is installed into .venv, made when there is none.
+# Requires make and Python 3.11 or newer. All other tools are installed into .venv, which is created on demand.
 #
-#   make test                 format, lint, types, floors, then the quick tests: what to run before each commit
-#   make test-long            the rest: many worlds, kills, partitions, nonsense on the wire, whole programs
-#   make lint                 the first half of `make test`
-#   make demo                 three nodes at real work, two of which are killed: nothing is lost
-#   make sim SEEDS=n          n simulated worlds under faults, after all that ever failed
-#   make failed               only these
-#   make properties TIMES=n   the property tests with n times as many examples, drawn at random
-#   make mutations SEEDS=n    the code broken in one line each: which of n worlds notices?
-#   make chaos ROUNDS=n       n rounds of kills and other troubles over real processes
-#   make platform             every feature at once under real servers, across deploys; ARGS="all --jobs 2", ARGS=--help
-#   make partitions ROUNDS=n  five processes in a network that falls apart in each way, n times (root, ip, nft)
-#   make fuzz FRAMES=n        n frames of nonsense at the codecs, and a tenth of it at the ports of a working cluster
-#   make soak MINUTES=n       simulated worlds, kills and partitions in turn for n minutes, up to the first that breaks
-#   make steady MINUTES=n     a cluster at work for n minutes, one of which is killed every 20 s: nothing grows
-#   make docs                 the manual as a site, in build/site
-#   make bench                the short version of every bench; bench/README.md says how to read it
-#   make test-all             test, then unit to simulation again on each other Python that is here
-#   make clean                remove what the above made
+#   make test                 run `make lint` and the quick tests; do this before each commit
+#   make test-long            run all other tests: simulations, kills, partitions, fuzzing and example applications
+#   make lint                 check formatting, lint, types, import layers and documentation
+#   make demo                 run three nodes under load and kill two of them, without losing a job
+#   make sim SEEDS=n          run `make failed`, then n simulations with faults
+#   make failed               run the simulation seeds that have failed in the past
+#   make properties TIMES=n   run the property tests with n times as many examples, chosen at random
+#   make mutations SEEDS=n    break the core in one line at a time, and check that one of n simulations detects it
+#   make chaos ROUNDS=n       run n rounds of kills and other faults on real processes
+#   make platform             test every feature under real servers, across deploys; ARGS="all --jobs 2", ARGS=--help
+#   make partitions ROUNDS=n  run each kind of network partition n times on five processes (needs root, ip and nft)
+#   make fuzz FRAMES=n        fuzz the codecs with n frames, and the ports of a live cluster with a tenth as many
+#   make soak MINUTES=n       alternate simulations, kills and partitions for n minutes, or until one fails
+#   make steady MINUTES=n     run a cluster for n minutes, kill a node every 20 s, and check for resource leaks
+#   make docs                 build the documentation site in build/site
+#   make bench                run the short version of every benchmark; see bench/README.md
+#   make test-all             run `make test`, then the unit to simulation tests on each other installed Python
+#   make clean                remove everything that these targets create
 #
-# PYTHON=python3.12 chooses another Python.
+# Set PYTHON=python3.12 to use another interpreter.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -32,53 +32,56 @@ OTHER_PYTHONS ?= 3.12 3.13
 BENCHES ?=
 ARGS ?=
 
-# Tests and the demo start hundreds of processes, and each would compile all modules anew.
+# The tests and the demo start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 
-# What is in tests/ but not named here runs with `make test-long`, so that nothing is forgotten.
-RULES := $(wildcard tests/test_*.py)
-PURE_RINGS := tests/unit tests/conversations tests/property
-SIMULATED_RINGS := tests/simulation
-REAL_RINGS := tests/integration
-OTHER_RINGS := $(filter-out $(PURE_RINGS) $(SIMULATED_RINGS) $(REAL_RINGS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
+# `make test-long` runs every test folder that is not named here, so a new folder cannot be forgotten.
+PROJECT_TESTS := $(wildcard tests/test_*.py)
+PURE_TESTS := tests/unit tests/conversations tests/property
+SIMULATION_TESTS := tests/simulation
+INTEGRATION_TESTS := tests/integration
+OTHER_TESTS := $(filter-out $(PURE_TESTS) $(SIMULATION_TESTS) $(INTEGRATION_TESTS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
 
-.PHONY: test test-long lint mypy pyright quick real worlds long others rings test-all docs demo sim failed properties mutations chaos platform partitions fuzz soak steady bench clean
+.PHONY: test test-long test-all lint mypy pyright docs demo bench clean
+.PHONY: sim failed properties mutations chaos platform partitions fuzz soak steady
+.PHONY: unit-quick unit-slow unit-all integration-quick integration-slow other-tests
 
-# One half computes on one core, the other mostly waits for real processes: side by side they take half the time.
+# The unit tests use one core and the integration tests mostly wait, so running both at once halves the time.
 test: lint
-	@$(MAKE) --no-print-directory -k -j2 quick real
+	@$(MAKE) --no-print-directory -k -j2 unit-quick integration-quick
 
 test-long: $(INSTALLED)
-	@$(MAKE) --no-print-directory -k -j2 worlds long others
+	@$(MAKE) --no-print-directory -k -j2 unit-slow integration-slow other-tests
 
 lint: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	@$(MAKE) --no-print-directory -j2 mypy pyright
-	$(BIN)/python -m pytest -q $(RULES)
+	$(BIN)/python -m pytest -q $(PROJECT_TESTS)
 
 mypy pyright: $(INSTALLED)
 	$(BIN)/$@
 
-quick: $(INSTALLED)
-	$(BIN)/python -m pytest -m "not slow" $(PURE_RINGS) $(SIMULATED_RINGS)
+# The unit-* targets also run the conversation, property and simulation tests.
+unit-quick: $(INSTALLED)
+	$(BIN)/python -m pytest -m "not slow" $(PURE_TESTS) $(SIMULATION_TESTS)
 
-worlds: $(INSTALLED)
-	$(BIN)/python -m pytest -m slow $(PURE_RINGS) $(SIMULATED_RINGS)
+unit-slow: $(INSTALLED)
+	$(BIN)/python -m pytest -m slow $(PURE_TESTS) $(SIMULATION_TESTS)
 
-# What these say comes at their end, so that no two write into one another.
-real: SAID = -m "not slow" $(REAL_RINGS)
-long: SAID = -m slow $(REAL_RINGS)
-others: SAID = $(OTHER_RINGS)
-real long others: $(INSTALLED)
-	@said=$$(mktemp) && { $(BIN)/python -m pytest $(SAID) >"$$said" 2>&1; \
-	  code=$$?; cat "$$said"; rm -f "$$said"; exit $$code; }
+# These targets print their output when they finish, so that parallel runs do not interleave.
+integration-quick: PYTEST_ARGS = -m "not slow" $(INTEGRATION_TESTS)
+integration-slow: PYTEST_ARGS = -m slow $(INTEGRATION_TESTS)
+other-tests: PYTEST_ARGS = $(OTHER_TESTS)
+integration-quick integration-slow other-tests: $(INSTALLED)
+	@output=$$(mktemp) && { $(BIN)/python -m pytest $(PYTEST_ARGS) >"$$output" 2>&1; \
+	  code=$$?; cat "$$output"; rm -f "$$output"; exit $$code; }
 
-rings: $(INSTALLED)
-	$(BIN)/python -m pytest $(RULES) $(PURE_RINGS) $(SIMULATED_RINGS)
+unit-all: $(INSTALLED)
+	$(BIN)/python -m pytest $(PROJECT_TESTS) $(PURE_TESTS) $(SIMULATION_TESTS)
 
 test-all: test
 	@for version in $(OTHER_PYTHONS); do \
@@ -86,9 +89,9 @@ test-all: test
 	  for candidate in python$$version $$HOME/.pyenv/versions/$$version.*/bin/python; do \
 	    if "$$candidate" -c '' 2>/dev/null; then found=$$candidate; break; fi; \
 	  done; \
-	  if [ -z "$$found" ]; then echo "test-all: Python $$version is not on this machine, so nothing ran on it"; continue; fi; \
+	  if [ -z "$$found" ]; then echo "test-all: Python $$version is not installed, skipping it"; continue; fi; \
 	  echo "test-all: Python $$version ($$found)"; \
-	  $(MAKE) --no-print-directory rings VENV=.venv-$$version PYTHON=$$found || exit 1; \
+	  $(MAKE) --no-print-directory unit-all VENV=.venv-$$version PYTHON=$$found || exit 1; \
 	done
 
 demo: $(INSTALLED)
@@ -103,7 +106,7 @@ failed: $(INSTALLED)
 properties: $(INSTALLED)
 	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property
 
-# Each is tried only until a world notices, and the rarest take about 70.
+# A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.
 mutations: SEEDS = 200
 mutations: $(INSTALLED)
 	@$(BIN)/python -m tests.mutations --seeds $(SEEDS)
@@ -126,11 +129,11 @@ soak: failed
 steady: $(INSTALLED)
 	@$(BIN)/python -m tests.chaos.steady --minutes $(MINUTES)
 
-# All are run, and one that fails makes the whole fail. BENCHES="local peers" runs only those.
+# Runs every benchmark, and fails if any of them fails. BENCHES="local peers" selects some of them.
 bench: $(INSTALLED)
 	@$(BIN)/python -m bench $(BENCHES)
 
-# The links of llms.txt lead to the pages as Markdown, so these stand beside those of the site.
+# llms.txt links to the Markdown sources, so they are copied into the site.
 docs: $(INSTALLED)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
 	$(BIN)/zensical build --strict
@@ -140,10 +143,10 @@ clean:
 	rm -rf .venv .venv-* build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The mark is made last: an install that was broken off is done again.
+# The marker file is created last, so that an interrupted installation is repeated.
 $(INSTALLED): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "zhero needs Python 3.11 or newer, and $(PYTHON) is none ($$($(PYTHON) --version 2>&1)): choose one, as in make PYTHON=python3.12" >&2; \
+	  echo "zhero needs Python 3.11 or newer, but $(PYTHON) reports: $$($(PYTHON) --version 2>&1). Choose another, for example with make PYTHON=python3.12" >&2; \
 	  exit 1; }
 	@echo "setting up $(VENV)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
