@@ -1,4 +1,4 @@
-"""What holds for every test: its own runtime directory, and nothing left running when it is over."""
+"""Setup for all tests: the list of slow tests, a private runtime directory, and a check for leaks."""
 
 from __future__ import annotations
 
@@ -15,57 +15,87 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-SLOW = {
-    *(
-        "applications",
-        "belonging",
-        "bench",
-        "default_journal",
-        "delivery",
-        "demo",
-        "django",
-        "doctor",
-        "fastapi",
-        "hygiene",
-        "journal",
-    ),
-    *("manual", "members", "peers_bench", "security", "sensitive", "strangers", "versions"),
+TESTS = Path(__file__).parent
+
+SLOW_FILES = {
+    TESTS / "integration" / name
+    for name in (
+        "test_applications.py",
+        "test_bench.py",
+        "test_cluster_naming.py",
+        "test_default_journal.py",
+        "test_delivery.py",
+        "test_demo.py",
+        "test_django.py",
+        "test_doctor.py",
+        "test_fastapi.py",
+        "test_forks_and_descriptors.py",
+        "test_journal.py",
+        "test_manual.py",
+        "test_members.py",
+        "test_peers_bench.py",
+        "test_resource_exhaustion.py",
+        "test_security.py",
+        "test_sensitive.py",
+        "test_versions.py",
+    )
 }
-"""Files of tests/integration that `make test` leaves to `make test-long`: each takes half a minute and more."""
+"""Files that take half a minute or more, and therefore run in `make test-long` instead of `make test`."""
+
+SIMULATIONS = TESTS / "simulation"
+SEEDS_FILE = SIMULATIONS / "test_seeds.py"
+SEEDS_TEST = "test_seed_violates_no_invariant"
 QUICK_SEEDS_COUNT = 10
-"""So many simulated worlds are tried by `make test`; all else of tests/simulation is slow, too."""
+"""Number of seeds of `SEEDS_TEST` that `make test` runs. All other tests in `SIMULATIONS` are slow."""
+
+DEPLOYS_FILE = TESTS / "unit" / "core" / "test_draining_deploys.py"
 QUICK_DEPLOYS_COUNT = 4
-"""The same of each kind of deploy in tests/unit/test_deploys.py."""
+"""Number of seeds that `make test` runs for each test in `DEPLOYS_FILE`."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks what takes long."""
-    quick = {f"test_no_promise_is_broken[{number}]" for number in range(QUICK_SEEDS_COUNT)}
+    """Add the `slow` marker to the tests that take long."""
+    _check_slow_lists()
     for item in items:
-        ring, name = item.path.parent.name, item.path.stem.removeprefix("test_")
-        is_world = ring == "simulation" and not (name == "seeds" and item.name in quick)
-        is_deploy = (ring, name) == ("unit", "deploys") and _seed_of(item) >= QUICK_DEPLOYS_COUNT
-        if is_world or is_deploy or (ring == "integration" and name in SLOW):
+        if _is_slow(item):
             item.add_marker(pytest.mark.slow)
 
 
+def _check_slow_lists() -> None:
+    """Stop the run if a file or test that is named above has been renamed, which would silently change its marker."""
+    missing = [str(path) for path in (*sorted(SLOW_FILES), SEEDS_FILE, DEPLOYS_FILE) if not path.is_file()]
+    if SEEDS_FILE.is_file() and f"def {SEEDS_TEST}(" not in SEEDS_FILE.read_text(encoding="utf-8"):
+        missing.append(f"{SEEDS_FILE}::{SEEDS_TEST}")
+    if missing:
+        raise pytest.UsageError(f"update tests/conftest.py, which names tests that do not exist: {', '.join(missing)}")
+
+
+def _is_slow(item: pytest.Item) -> bool:
+    if item.path == SEEDS_FILE:
+        return item.name not in {f"{SEEDS_TEST}[{seed}]" for seed in range(QUICK_SEEDS_COUNT)}
+    if item.path == DEPLOYS_FILE:
+        return _seed_of(item) >= QUICK_DEPLOYS_COUNT
+    return item.path.parent == SIMULATIONS or item.path in SLOW_FILES
+
+
 def _seed_of(item: pytest.Item) -> int:
+    """Return the test's `seed` parameter, or 0 if it has none."""
     spec = getattr(item, "callspec", None)
     return 0 if spec is None else int(spec.params.get("seed", 0))
 
 
-# How long an example takes says nothing about the code: machines are shared.
+# Examples have no deadline, because timing on a shared machine is unreliable.
 settings.register_profile("zhero", deadline=None, derandomize=True)
 settings.load_profile("zhero")
 
-# A simulated world lives until its test ends: to look for garbage in it takes an eighth of its time.
+# A simulation's objects live until its test ends, and scanning them for garbage would take an eighth of the run time.
 gc.set_threshold(100_000, 20, 100)
 
-# A shell has what it starts in the background ignore Ctrl-C, and so would all that the tests start.
+# A shell starts background commands with SIGINT ignored, and the tests' child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-PATIENCE_S = 5.0
-"""How long after a test its threads and children may take to end."""
+CLEANUP_TIMEOUT_S = 5.0
+"""Time that the threads and child processes of a test have to end after the test."""
 
 
 def _threads() -> set[threading.Thread]:
@@ -73,30 +103,30 @@ def _threads() -> set[threading.Thread]:
 
 
 def _children() -> dict[int, str]:
-    """Process id -> command of each child, ended but unreaped ones too. Empty where the system can't tell."""
-    found: dict[int, str] = {}
-    for listed in Path("/proc/self/task").glob("*/children"):
+    """Return the command of each child process, including zombies, by process id. Empty on systems without /proc."""
+    commands: dict[int, str] = {}
+    for children_file in Path("/proc/self/task").glob("*/children"):
         try:
-            pids = listed.read_text().split()
-        except OSError:  # that thread has just ended
+            pids = children_file.read_text().split()
+        except OSError:  # the thread has just ended
             continue
         for pid in pids:
             try:
                 command = Path("/proc", pid, "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            except OSError:  # that child has just ended
+            except OSError:  # the child has just ended
                 continue
-            # multiprocessing keeps this one for as long as the interpreter runs.
+            # The resource tracker of multiprocessing runs until the interpreter exits.
             if "multiprocessing.resource_tracker" not in command:
-                found[int(pid)] = command.strip() or "(ended, not waited for)"
-    return found
+                commands[int(pid)] = command.strip() or "(exited, but not reaped)"
+    return commands
 
 
 @pytest.fixture(autouse=True)
 def nothing_left_running() -> Iterator[None]:
-    """Fail a test that leaves threads of ours or child processes behind, and end those children."""
+    """Fail a test that leaves zhero threads or child processes running, and kill those processes."""
     threads_before, children_before = _threads(), _children().keys()
     yield
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + CLEANUP_TIMEOUT_S
     while True:
         threads = _threads() - threads_before
         children = {pid: command for pid, command in _children().items() if pid not in children_before}
@@ -110,17 +140,16 @@ def nothing_left_running() -> Iterator[None]:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
             pass
-    left = [f"thread {thread.name}" for thread in threads] + [f"child {pid}: {it}" for pid, it in children.items()]
-    pytest.fail("left running: " + ", ".join(sorted(left)))
+    leaks = [f"thread {thread.name}" for thread in threads]
+    leaks += [f"child {pid}: {command}" for pid, command in children.items()]
+    pytest.fail("still running after the test: " + ", ".join(sorted(leaks)))
 
 
 @pytest.fixture(autouse=True)
 def own_runtime_dir(nothing_left_running: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A runtime directory for this test alone, so that it meets no node but its own, nor the journal of one.
-
-    Its processes are to find one another as those of an application do, and not as those of a test run.
-    """
+    """Give the test its own runtime directory and no default journal, to isolate its nodes from all others."""
     path = Path(tempfile.mkdtemp(prefix="zhero-test-"))
+    # Hide pytest from zhero, so that the nodes discover each other as they do in an application.
     monkeypatch.delenv("PYTEST_VERSION")
     monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(path))
     monkeypatch.setenv("ZHERO_DATA_DIR", "none")
