@@ -1,4 +1,4 @@
-"""The public names: one more or one less is a decision, and made here."""
+"""The list of public names. Adding or removing a name requires a deliberate change to this file."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ PUBLIC = [
     "NodeEvent",
     "TaskEvent",
     "Unique",
-    # what a task may raise
+    # signals that a task can raise
     "Discard",
     "Retry",
     "Signal",
@@ -84,25 +84,25 @@ PUBLIC = [
     "TaskInvalid",
     "TaskNotFound",
     "ZheroError",
-    # about the package
+    # package metadata
     "__version__",
 ]
 
 
-def test_the_public_names_are_these() -> None:
+def test_exported_names_match_the_list() -> None:
     assert sorted(zhero.__all__) == sorted(PUBLIC)
     assert testing.__all__ == ["TestNode"]
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_public_name_exists() -> None:
     assert [name for name in PUBLIC if not hasattr(zhero, name)] == []
 
 
 def test_every_error_and_signal_is_public() -> None:
-    made = {name for name, it in inspect.getmembers(errors, inspect.isclass) if it.__module__ == errors.__name__}
-    assert made - set(PUBLIC) == set()
+    defined = {name for name, cls in inspect.getmembers(errors, inspect.isclass) if cls.__module__ == errors.__name__}
+    assert defined - set(PUBLIC) == set()
 
 
 def test_every_public_class_and_function_is_documented() -> None:
-    named = [(name, getattr(zhero, name)) for name in PUBLIC if not name.startswith("__")]
-    assert [name for name, it in named if not (it.__doc__ or "").strip()] == []
+    exports = [(name, getattr(zhero, name)) for name in PUBLIC if not name.startswith("__")]
+    assert [name for name, value in exports if not (value.__doc__ or "").strip()] == []

@@ -1,7 +1,7 @@
-"""Who may import whom: a module imports from its own room and from lower floors, and never in a circle.
+"""Check the import rules: a module imports only from its own component and from lower layers, and never in a cycle.
 
-The table below is the architecture. Each name in it is a room: a package with all its modules, or a module that stands
-alone. A new room has to be entered, and one that is gone taken out.
+`LAYERS` defines the architecture. Each line is a layer, and each name in it is a *component*: a package with all its
+modules, or a single module. Add new components to the table, and remove those that no longer exist.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
-FLOORS = """
-errors _version logger spelling core.lazy_dataclass
+LAYERS = """
+errors _version diagnostics.logger diagnostics.spelling core.lazy_dataclass
 core.limits
 core.schema
 core.jobs core.membership
@@ -25,16 +25,17 @@ core.dispatch core.journal
 core.failover
 core.api
 core.recovery core.draining
+core.components
+core.message_router
 core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.log_limit runtime.network
 tasks runtime.driver
-planning
 hub runtime.adoption runtime.lifecycle
-client dead_letters node
-testing serving web worker_boot
-substitute
+admin client node
+testing hosting.serving hosting.worker_boot web
+hosting.substitute
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__
@@ -50,18 +51,19 @@ sim.simulation
 sim.failed sim.runner
 sim.__main__
 """
-"""Lowest first."""
+"""One layer per line, lowest first."""
 
-NEVER = [("runtime", "sim"), ("sim", "runtime")]
-"""The two worlds: the first may not import the second, on whatever floors they stand."""
+FORBIDDEN = [("runtime", "sim"), ("sim", "runtime")]
+"""Pairs of packages in which the first must not import the second, regardless of their layers."""
 
 PURE = ("errors", "core")
+"""Packages that must not use a clock, randomness or I/O, and may import only the following modules and names."""
 PURE_IMPORTS = {
     *("__future__", "typing", "collections", "dataclasses", "enum"),
     *("heapq", "bisect", "math", "hashlib", "itertools", "functools", "operator"),
 }
 PURE_NAMES = {"random": {"Random"}, "datetime": {"timedelta"}}
-"""What the core takes only as a type or a plain value: no time, no chance, no I/O is its own."""
+"""Names from impure modules that pure code may use, because it needs them only as types or plain values."""
 
 THIRD_PARTY = {
     "zmq",
@@ -80,118 +82,122 @@ THIRD_PARTY = {
 
 
 def module_of(file: Path, package: Path) -> str:
-    """The dotted name of a file below its package; a subpackage's `__init__` has the name of the folder."""
+    """Return a file's dotted name relative to the package. A subpackage's `__init__` has the name of its folder."""
     parts = file.relative_to(package).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" and len(parts) > 1 else parts)
 
 
-def is_below(module: str, package: str) -> bool:
+def is_within(module: str, package: str) -> bool:
     return module == package or module.startswith(f"{package}.")
 
 
-def imported(file: Path, package: Path) -> Iterator[tuple[int, str, str]]:
-    """Line, module and name of each thing that a file imports, wherever in it; relative modules made whole."""
+def imports_of(file: Path, package: Path) -> Iterator[tuple[int, str, str]]:
+    """Yield the line, absolute module and name of every import in a file, including those relative functions."""
     folder = (package.name, *file.relative_to(package).parts[:-1])
     for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name, ""
         elif isinstance(node, ast.ImportFrom):
-            above = folder[: len(folder) + 1 - node.level] if node.level else ()
-            base = ".".join([*above, *([node.module] if node.module else [])])
+            parent = folder[: len(folder) + 1 - node.level] if node.level else ()
+            base = ".".join([*parent, *([node.module] if node.module else [])])
             for alias in node.names:
                 yield node.lineno, base, alias.name
 
 
-def problems(package: Path, floors: str) -> list[str]:
-    """What is wrong with a package's imports, each with file and line."""
-    levels = [line.split() for line in floors.strip().splitlines()]
-    floor_of = {room: level for level, rooms in enumerate(levels) for room in rooms}
+def find_violations(package: Path, table: str) -> list[str]:
+    """Return the violations of the import rules in a package, each with its file and line."""
+    layers = [line.split() for line in table.strip().splitlines()]
+    layer_of = {component: layer for layer, components in enumerate(layers) for component in components}
     files = {module_of(file, package): file for file in sorted(package.rglob("*.py"))}
-    found = [f"the table of floors names {room}, which is gone" for room in floor_of if room not in files]
-    imports: dict[str, dict[str, int]] = {}  # module -> which it imports of its own room -> the line
+    violations = [
+        f"the layer table lists {component}, which does not exist" for component in layer_of if component not in files
+    ]
+    imports: dict[str, dict[str, int]] = {}  # module -> imported module of the same component -> line
     for module, file in files.items():
-        room = room_of(module, floor_of)
-        if room is None:
-            if not _is_bare(file):
-                found.append(f"{file}:1: {module} is not in the table of floors")
+        component = component_of(module, layer_of)
+        if component is None:
+            if not _is_empty_init(file):
+                violations.append(f"{file}:1: {module} is not in the layer table")
             continue
-        for line, base, name in imported(file, package):
-            target = _target(base, name, package.name, files)
+        for line, base, name in imports_of(file, package):
+            target = _resolve_import(base, name, package.name, files)
             if target is None:
-                complaint = _complaint_about_others(module, base, name)
-            elif room_of(target, floor_of) == room and target != module:
+                violation = _check_external_import(module, base, name)
+            elif component_of(target, layer_of) == component and target != module:
                 imports.setdefault(module, {}).setdefault(target, line)
                 continue
             else:
-                complaint = _complaint(module, target, floor_of)
-            if complaint:
-                found.append(f"{file}:{line}: {module} {complaint}")
-    return found + [f"{files[it]}:{line}: {it} imports {to} in a circle" for it, to, line in _circles(imports)]
+                violation = _check_internal_import(module, target, layer_of)
+            if violation:
+                violations.append(f"{file}:{line}: {module} {violation}")
+    for module, target, line in _cycles(imports):
+        violations.append(f"{files[module]}:{line}: {module} imports {target} in a cycle")
+    return violations
 
 
-def room_of(module: str, rooms: dict[str, int]) -> str | None:
-    """The room that a module belongs to: the longest name in the table that it stands below."""
-    return max((room for room in rooms if is_below(module, room)), key=len, default=None)
+def component_of(module: str, components: dict[str, int]) -> str | None:
+    """Return a module's component, which is the longest name in the table that contains the module."""
+    return max((component for component in components if is_within(module, component)), key=len, default=None)
 
 
-def _is_bare(file: Path) -> bool:
-    """Whether it is the `__init__` of a package of rooms: at most a docstring."""
+def _is_empty_init(file: Path) -> bool:
+    """Return whether the file is an `__init__.py` that contains at most a docstring."""
     body = ast.parse(file.read_text(encoding="utf-8")).body
-    return file.name == "__init__.py" and all(isinstance(it, ast.Expr) for it in body)
+    return file.name == "__init__.py" and all(isinstance(statement, ast.Expr) for statement in body)
 
 
-def _target(base: str, name: str, package: str, files: dict[str, Path]) -> str | None:
-    """Which module of the package is imported; None: one of others."""
-    if not is_below(base, package):
+def _resolve_import(base: str, name: str, package: str, files: dict[str, Path]) -> str | None:
+    """Return the module of the package that an import refers to, or None for an external import."""
+    if not is_within(base, package):
         return None
-    inside = base.removeprefix(package).lstrip(".")
-    whole = f"{inside}.{name}".strip(".")
-    return whole if whole in files else inside or "__init__"
+    relative = base.removeprefix(package).lstrip(".")
+    submodule = f"{relative}.{name}".strip(".")
+    return submodule if submodule in files else relative or "__init__"
 
 
-def _circles(imports: dict[str, dict[str, int]]) -> Iterator[tuple[str, str, int]]:
-    """Imports by which a module reaches itself."""
+def _cycles(imports: dict[str, dict[str, int]]) -> Iterator[tuple[str, str, int]]:
+    """Yield the module, target and line of each import that is part of a cycle."""
     for module, targets in imports.items():
         for target, line in targets.items():
-            seen, ahead = {target}, [target]
-            while ahead:
-                new = imports.get(ahead.pop(), {}).keys() - seen
+            seen, pending = {target}, [target]
+            while pending:
+                new = imports.get(pending.pop(), {}).keys() - seen
                 seen |= new
-                ahead += new
+                pending += new
             if module in seen:
                 yield module, target, line
 
 
-def _complaint_about_others(module: str, base: str, name: str) -> str | None:
+def _check_external_import(module: str, base: str, name: str) -> str | None:
     top = base.partition(".")[0]
-    if any(is_below(module, pure) for pure in PURE):
-        allowed = top in PURE_IMPORTS or name in PURE_NAMES.get(base, ())
-        return None if allowed else f"is pure and may not import {base} {name}".rstrip()
-    known = top in sys.stdlib_module_names or top in THIRD_PARTY
-    return None if known else f"imports {base}, which is no dependency"
+    if any(is_within(module, pure) for pure in PURE):
+        is_allowed = top in PURE_IMPORTS or name in PURE_NAMES.get(base, ())
+        return None if is_allowed else f"is pure and may not import {base} {name}".rstrip()
+    is_known = top in sys.stdlib_module_names or top in THIRD_PARTY
+    return None if is_known else f"imports {base}, which is not a dependency"
 
 
-def _complaint(module: str, target: str, floor_of: dict[str, int]) -> str | None:
-    room, into = room_of(module, floor_of), room_of(target, floor_of)
-    assert room is not None
-    if into is None:
-        return f"imports {target}, which is not in the table of floors"
-    if any(is_below(module, one) and is_below(target, other) for one, other in NEVER):
-        return f"imports {target}: the two worlds may not know one another"
-    if floor_of[into] >= floor_of[room]:
-        return f"imports {target}, which does not stand on a lower floor"
+def _check_internal_import(module: str, target: str, layer_of: dict[str, int]) -> str | None:
+    component, target_component = component_of(module, layer_of), component_of(target, layer_of)
+    assert component is not None
+    if target_component is None:
+        return f"imports {target}, which is not in the layer table"
+    if any(is_within(module, importer) and is_within(target, banned) for importer, banned in FORBIDDEN):
+        return f"imports {target}: the runtime and the simulator must not import each other"
+    if layer_of[target_component] >= layer_of[component]:
+        return f"imports {target}, which is not in a lower layer"
     return None
 
 
-def test_every_import_leads_to_a_lower_floor() -> None:
-    found = problems(PACKAGE, FLOORS)
-    assert not found, "\n" + "\n".join(found)
+def test_imports_follow_the_layer_table() -> None:
+    violations = find_violations(PACKAGE, LAYERS)
+    assert not violations, "\n" + "\n".join(violations)
 
 
-# --- the check itself ---------------------------------------------------------------------------------------------
+# --- tests of the checker -----------------------------------------------------------------------------------------
 
-SMALL = """
+SAMPLE_LAYERS = """
 errors config
 core.values
 core.jobs
@@ -204,9 +210,9 @@ __init__
 
 @pytest.fixture
 def package(tmp_path: Path) -> Path:
-    for level in SMALL.split():
-        file = tmp_path / "zhero" / (level.replace(".", "/") + ".py")
-        if level == "core.jobs":
+    for component in SAMPLE_LAYERS.split():
+        file = tmp_path / "zhero" / (component.replace(".", "/") + ".py")
+        if component == "core.jobs":
             file = tmp_path / "zhero" / "core" / "jobs" / "store.py"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()
@@ -227,54 +233,56 @@ def package(tmp_path: Path) -> Path:
         ("__init__.py", "from .node import Node"),
     ],
 )
-def test_what_stands_lower_may_be_imported(file: str, code: str, package: Path) -> None:
+def test_allowed_import_is_accepted(file: str, code: str, package: Path) -> None:
     (package / file).write_text(code)
-    assert problems(package, SMALL) == []
+    assert find_violations(package, SAMPLE_LAYERS) == []
 
 
 @pytest.mark.parametrize(
-    ("file", "line", "complaint"),
+    ("file", "line", "violation"),
     [
-        ("config.py", "from .errors import Bug", "imports errors, which does not stand on a lower floor"),
-        ("config.py", "from .core.values import JobId", "imports core.values, which does not"),
-        ("core/values.py", "from .. import node", "imports node, which does not"),
-        ("core/values.py", "import zhero.node", "imports node, which does not"),
-        ("node.py", "from zhero import Node", "imports __init__, which does not"),
-        ("node.py", "from . import Node", "imports __init__, which does not"),
+        ("config.py", "from .errors import Bug", "imports errors, which is not in a lower layer"),
+        ("config.py", "from .core.values import JobId", "imports core.values, which is not in a lower layer"),
+        ("core/values.py", "from .. import node", "imports node, which is not in a lower layer"),
+        ("core/values.py", "import zhero.node", "imports node, which is not in a lower layer"),
+        ("node.py", "from zhero import Node", "imports __init__, which is not in a lower layer"),
+        ("node.py", "from . import Node", "imports __init__, which is not in a lower layer"),
         ("node.py", "from .missing import Node", "imports missing"),
-        ("sim/late.py", "from ..runtime.driver import Driver", "may not know one another"),
-        ("sim/late.py", "from ..runtime import driver", "may not know one another"),
+        ("sim/late.py", "from ..runtime.driver import Driver", "must not import each other"),
+        ("sim/late.py", "from ..runtime import driver", "must not import each other"),
         ("core/values.py", "import time", "is pure and may not import time"),
         ("core/values.py", "import random", "is pure and may not import random"),
         ("core/values.py", "from random import random", "is pure and may not import random random"),
         ("errors.py", "from datetime import datetime", "is pure and may not import datetime datetime"),
         ("errors.py", "import msgpack", "is pure and may not import msgpack"),
-        ("node.py", "import requests", "imports requests, which is no dependency"),
+        ("node.py", "import requests", "imports requests, which is not a dependency"),
     ],
 )
-def test_anything_else_is_refused_with_file_and_line(file: str, line: str, complaint: str, package: Path) -> None:
+def test_forbidden_import_is_reported_with_file_and_line(file: str, line: str, violation: str, package: Path) -> None:
     (package / file).write_text(f"if True:\n    def late() -> None:\n        {line}\n")
-    (told,) = problems(package, SMALL)
-    assert told.startswith(f"{package / file}:3: ")
-    assert complaint in told
+    (message,) = find_violations(package, SAMPLE_LAYERS)
+    assert message.startswith(f"{package / file}:3: ")
+    assert violation in message
 
 
-def test_a_file_that_is_not_in_the_table_is_refused(package: Path) -> None:
+def test_module_missing_from_the_table_is_reported(package: Path) -> None:
     (package / "core" / "extra.py").touch()
-    assert problems(package, SMALL) == [f"{package / 'core' / 'extra.py'}:1: core.extra is not in the table of floors"]
+    assert find_violations(package, SAMPLE_LAYERS) == [
+        f"{package / 'core' / 'extra.py'}:1: core.extra is not in the layer table"
+    ]
 
 
-def test_modules_of_one_room_may_not_import_one_another_in_a_circle(package: Path) -> None:
+def test_import_cycle_within_a_component_is_reported(package: Path) -> None:
     jobs = package / "core" / "jobs"
     (jobs / "store.py").write_text("from .queue import Queue")
     (jobs / "queue.py").write_text("from . import shard")
     (jobs / "shard.py").write_text("\nfrom .store import Store")
-    assert problems(package, SMALL) == [
-        f"{jobs / 'queue.py'}:1: core.jobs.queue imports core.jobs.shard in a circle",
-        f"{jobs / 'shard.py'}:2: core.jobs.shard imports core.jobs.store in a circle",
-        f"{jobs / 'store.py'}:1: core.jobs.store imports core.jobs.queue in a circle",
+    assert find_violations(package, SAMPLE_LAYERS) == [
+        f"{jobs / 'queue.py'}:1: core.jobs.queue imports core.jobs.shard in a cycle",
+        f"{jobs / 'shard.py'}:2: core.jobs.shard imports core.jobs.store in a cycle",
+        f"{jobs / 'store.py'}:1: core.jobs.store imports core.jobs.queue in a cycle",
     ]
 
 
-def test_a_line_of_the_table_without_a_file_is_refused(package: Path) -> None:
-    assert problems(package, SMALL + "\nextra") == ["the table of floors names extra, which is gone"]
+def test_table_entry_without_a_module_is_reported(package: Path) -> None:
+    assert find_violations(package, SAMPLE_LAYERS + "\nextra") == ["the layer table lists extra, which does not exist"]
