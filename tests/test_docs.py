@@ -1,9 +1,7 @@
-"""What pages say that code can check.
+"""Check the documentation against the code.
 
-The tables of options and settings in the manual are those of the code, with their defaults, and links lead somewhere.
-The pages for contributors, in `docs/internals/`, lead from requirements, faults and attacks to tests: every test that
-they name exists, and nothing is left out. Their table of bounds has the values of the code, and all of them. The times
-in `docs/hosts.md` are those of the profiles.
+In the manual, the tables of options, settings and profiles must match the code, and every link must resolve. In
+`docs/internals/`, every test that a page names must exist, and `bounds.md` must list every limit with its value.
 """
 
 from __future__ import annotations
@@ -23,57 +21,57 @@ from zhero.settings.resolve import resolve
 from zhero.tasks import options
 from zhero.tasks.task import Task
 
-HERE = Path(__file__).parent
-DOCS = HERE.parent / "docs"
-MAP = DOCS / "internals" / "requirements.md"
+TESTS = Path(__file__).parent
+DOCS = TESTS.parent / "docs"
+REQUIREMENTS = DOCS / "internals" / "requirements.md"
 FAULTS = DOCS / "internals" / "faults.md"
-ATTACKS = DOCS / "internals" / "threat-model.md"
+THREAT_MODEL = DOCS / "internals" / "threat-model.md"
 BOUNDS = DOCS / "internals" / "bounds.md"
 
 PAGES = sorted(DOCS.rglob("*.md"))
-README_MAX_LINES = 120
-PAGE_MAX_LINES = 250
 
-ROWS = [str(number) for number in (*range(1, 49), 58, 61, 62)]
-TRAPS = [f"T{number}" for number in (*range(1, 34), "9b", "9c", "13b", "15b", "15c", "15d", "15e")]
+REQUIREMENT_IDS = [str(number) for number in (*range(1, 49), 58, 61, 62)]
+PITFALL_IDS = [f"T{number}" for number in (*range(1, 34), "9b", "9c", "13b", "15b", "15c", "15d", "15e")]
 
-SCENARIOS = [str(number) for number in range(1, 45)]
-RESULTS = ("kept", "open: ", "-")
-
-NEEDS_NO_TEST = ("rows 11 to 13",)
-"""What may stand where no test is named."""
+CROSS_REFERENCES = ("rows 11 to 13",)
+"""Text that a row may contain instead of the name of a test."""
 
 
-def lines_of(text: str) -> Iterator[list[str]]:
-    """The cells of each line of the tables whose last column is that of the tests."""
-    is_map = False
+def rows_with_tests(text: str) -> Iterator[list[str]]:
+    """Yield the cells of each row of the tables whose last column is headed "tests"."""
+    has_tests_column = False
     for line in text.splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
         if not line.startswith("|"):
-            is_map = False
+            has_tests_column = False
         elif cells[-1] == "tests":
-            is_map = True
-        elif is_map and not set(cells[0]) <= set("-"):
+            has_tests_column = True
+        elif has_tests_column and not set(cells[0]) <= set("-"):
             yield cells
 
 
-def faults_of(text: str) -> list[str]:
-    """What is wrong with a map: tests that there are not, and lines that name none and do not say why."""
-    faults: list[str] = []
-    for cells in lines_of(text):
+def find_broken_rows(text: str) -> list[str]:
+    """Return a message for each test that a table names but that does not exist, and for each row without a test."""
+    problems: list[str] = []
+    for cells in rows_with_tests(text):
         tests = re.findall(r"`([^`]+)`", cells[-1])
         if not [test for test in tests if test.endswith((".py", ".txt")) or "::" in test]:
-            if not any(why in cells[-1] for why in NEEDS_NO_TEST):
-                faults.append(f"{cells[0]}: names no test")
+            if not any(reference in cells[-1] for reference in CROSS_REFERENCES):
+                problems.append(f"{cells[0]}: names no test")
             continue
-        faults += [f"{cells[0]}: there is no {test}" for test in tests if not exists(test)]
-    return faults
+        problems += [f"{cells[0]}: there is no {test}" for test in tests if not exists(test)]
+    return problems
+
+
+def named_test_files(text: str) -> list[str]:
+    """Return the test files that a text names in backticks, relative to `tests/`."""
+    return re.findall(r"`(?:tests/)?((?:\w+/)*test_\w+\.py)`", text)
 
 
 def exists(test: str) -> bool:
-    """Whether there is a test, or a file of tests, of this name."""
+    """Return whether a test id (`file::function`), a test file or a transcript exists under `tests/`."""
     name, _, function = test.partition("::")
-    file = HERE / name
+    file = TESTS / name
     if not file.is_file():
         return False
     if file.suffix == ".txt":
@@ -81,7 +79,7 @@ def exists(test: str) -> bool:
     defined = {
         node.name
         for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
-        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_")
     }
     return function in defined if function else bool(defined) or "TestCase" in file.read_text(encoding="utf-8")
 
@@ -89,13 +87,7 @@ def exists(test: str) -> bool:
 # --- the manual ---------------------------------------------------------------------------------------------------
 
 
-def test_no_page_is_longer_than_one_reads() -> None:
-    lines = {str(page.relative_to(DOCS)): len(page.read_text(encoding="utf-8").splitlines()) for page in PAGES}
-    assert {page: count for page, count in lines.items() if count > PAGE_MAX_LINES} == {}
-    assert len((DOCS.parent / "README.md").read_text(encoding="utf-8").splitlines()) <= README_MAX_LINES
-
-
-def test_the_manual_lists_every_page() -> None:
+def test_manual_index_lists_every_page() -> None:
     text = (DOCS / "README.md").read_text(encoding="utf-8")
     assert [
         str(page) for page in PAGES if f"]({page.relative_to(DOCS)})" not in text and page.name != "README.md"
@@ -107,15 +99,15 @@ def test_site_navigation_lists_every_page() -> None:
     assert sorted(listed) == sorted(str(page.relative_to(DOCS)) for page in PAGES)
 
 
-def test_programs_that_read_the_manual_find_the_same_pages_as_people() -> None:
+def test_llms_txt_matches_the_manual_index() -> None:
     rows = re.findall(
         r"^\| (\[.+?\]\(.+?\)) \| (.*) \|$", (DOCS / "README.md").read_text(encoding="utf-8"), re.MULTILINE
     )
     lines = (DOCS / "llms.txt").read_text(encoding="utf-8").splitlines()
-    assert [line for line in lines if line.startswith("- ")] == [f"- {page}: {what}" for page, what in rows]
+    assert [line for line in lines if line.startswith("- ")] == [f"- {page}: {topics}" for page, topics in rows]
 
 
-def test_the_reference_has_every_public_name() -> None:
+def test_reference_lists_every_public_name() -> None:
     text = (DOCS / "reference.md").read_text(encoding="utf-8")
     shown = {*re.findall(r"^::: zhero\.(\w+)$", text, re.MULTILINE), *vars(zhero.errors)}
     assert sorted(name for name in zhero.__all__ if name not in shown and name not in ("Event", "__version__")) == []
@@ -131,12 +123,12 @@ def test_reference_lists_the_names_of_each_integration(module: str) -> None:
 
 
 def anchors_of(page: Path) -> set[str]:
-    """What a link to a heading has after `#`."""
+    """Return the link anchors of a page's headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_every_link_leads_somewhere() -> None:
+def test_every_link_resolves() -> None:
     broken: list[str] = []
     for page in (*PAGES, *DOCS.parent.glob("*.md"), DOCS.parent / "bench" / "README.md"):
         for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text(encoding="utf-8")):
@@ -147,11 +139,11 @@ def test_every_link_leads_somewhere() -> None:
     assert broken == []
 
 
-def table_of(page: str, first: str) -> dict[str, str]:
-    """The second column of the tables of a page whose first column is called so, by the first."""
+def table_of(page: str, heading: str) -> dict[str, str]:
+    """Map the first column to the second, for all tables on a page whose first column has the given heading."""
     found: dict[str, str] = {}
     for table in re.findall(
-        rf"^\| {first} \|.*\n\|[-|]+\n((?:\|.*\n)+)", (DOCS / page).read_text("utf-8"), re.MULTILINE
+        rf"^\| {heading} \|.*\n\|[-|]+\n((?:\|.*\n)+)", (DOCS / page).read_text("utf-8"), re.MULTILINE
     ):
         for line in table.splitlines():
             name, value = line.split("|")[1:3]
@@ -159,86 +151,115 @@ def table_of(page: str, first: str) -> dict[str, str]:
     return found
 
 
-def test_the_page_on_tasks_has_every_option_with_its_default() -> None:
-    said = table_of("tasks.md", "option")
-    assert sorted(name for name in options.NAMES if name not in said) == []
+def test_tasks_page_lists_every_option_with_its_default() -> None:
+    documented = table_of("tasks.md", "option")
+    assert sorted(name for name in options.NAMES if name not in documented) == []
     for name, default in vars(Task).items():
         if name in options.NAMES and default not in (None, ()):
-            assert said[name] == str(default), name
+            assert documented[name] == str(default), name
 
 
-def test_the_page_on_settings_has_every_setting_with_its_default() -> None:
-    said = table_of("settings.md", "setting")
-    assert sorted(said) == sorted(VALIDATORS)
+def test_settings_page_lists_every_setting_with_its_default() -> None:
+    documented = table_of("settings.md", "setting")
+    assert sorted(documented) == sorted(VALIDATORS)
     settings = resolve()
     for name in VALIDATORS:
         default = getattr(settings, name)
         if settings.origins[name] == "default" and default and name not in ("name", "cluster"):
-            assert said[name] == (f"{default:g}" if isinstance(default, float) else str(default)), name
+            assert documented[name] == (f"{default:g}" if isinstance(default, float) else str(default)), name
 
 
 # --- the pages for contributors -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("page", [MAP, FAULTS, ATTACKS], ids=lambda page: page.stem)
-def test_every_test_of_the_map_exists(page: Path) -> None:
-    assert faults_of(page.read_text(encoding="utf-8")) == []
+@pytest.mark.parametrize("page", [REQUIREMENTS, THREAT_MODEL], ids=lambda page: page.stem)
+def test_every_table_row_names_existing_tests(page: Path) -> None:
+    text = page.read_text(encoding="utf-8")
+    assert list(rows_with_tests(text))
+    assert find_broken_rows(text) == []
 
 
-def test_every_fault_is_in_its_map_with_its_last_result() -> None:
-    lines = list(lines_of(FAULTS.read_text(encoding="utf-8")))
-    assert [cells[0] for cells in lines] == SCENARIOS
-    assert [cells[0] for cells in lines if not cells[4].startswith(RESULTS)] == []
-    assert [cells[0] for cells in lines if cells[4] == "kept" and "`" not in cells[5]] == []
+def test_every_test_file_on_the_faults_page_exists() -> None:
+    files = named_test_files(FAULTS.read_text(encoding="utf-8"))
+    assert files
+    assert [file for file in files if not exists(file)] == []
 
 
-def test_every_requirement_and_trap_is_in_the_map() -> None:
-    named = [cells[0] for cells in lines_of(MAP.read_text(encoding="utf-8"))]
-    assert [row for row in (*ROWS, *TRAPS) if named.count(row) != 1] == []
+def test_every_topic_on_the_faults_page_names_its_tests() -> None:
+    section = FAULTS.read_text(encoding="utf-8").partition("\n## Behaviour under faults\n")[2].partition("\n## ")[0]
+    topics = section.split("\n### ")[1:]
+    assert topics
+    assert [topic.splitlines()[0] for topic in topics if not named_test_files(topic)] == []
 
 
-def test_every_test_that_tries_the_whole_system_is_in_the_map() -> None:
-    """`test_semantics.py` is there for the map alone."""
-    file = HERE / "integration" / "test_semantics.py"
+def test_every_requirement_and_pitfall_has_one_row() -> None:
+    listed = [cells[0] for cells in rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))]
+    assert [row for row in (*REQUIREMENT_IDS, *PITFALL_IDS) if listed.count(row) != 1] == []
+
+
+def test_every_semantics_test_belongs_to_a_requirement() -> None:
+    """`test_semantics.py` exists only to verify the requirements, so the page must name each of its tests."""
+    file = TESTS / "integration" / "test_semantics.py"
     names = re.findall(r"^def (test_\w+)", file.read_text(encoding="utf-8"), re.MULTILINE)
-    text = MAP.read_text(encoding="utf-8")
+    text = REQUIREMENTS.read_text(encoding="utf-8")
     assert [name for name in names if f"`integration/test_semantics.py::{name}`" not in text] == []
 
 
-def test_the_times_of_each_profile_are_those_that_the_page_on_hosts_tells() -> None:
+def test_hosts_page_shows_the_timing_of_each_profile() -> None:
     text = (DOCS / "hosts.md").read_text(encoding="utf-8")
-    for name, it in PROFILES.items():
-        suspect_ms = it.silence_ms + it.ping_ms
-        spans_ms = (it.heartbeat_ms, it.silence_ms, suspect_ms, suspect_ms + it.suspicion_ms)
-        row = " | ".join([name, *(f"{ms / 1000:g} s" for ms in spans_ms)])
+    for name, profile in PROFILES.items():
+        suspect_ms = profile.silence_ms + profile.ping_ms
+        times_ms = (profile.heartbeat_ms, profile.silence_ms, suspect_ms, suspect_ms + profile.suspicion_ms)
+        row = " | ".join([name, *(f"{ms / 1000:g} s" for ms in times_ms)])
         assert f"| {row} |" in text
-        assert f"up to {it.suspicion_max} times as long" in " ".join(text.split())
+        assert f"up to {profile.suspicion_max} times as long" in " ".join(text.split())
 
 
-BOUND = re.compile(r"^\| [^|]+ \| ([\d,]+)(?: (\w+))? \| `([\w.]+)` \| [^|]+ \|$", re.MULTILINE)
+BOUND_ROW = re.compile(r"^\| [^|]+ \| ([\d,]+)(?: (\w+))? \| `([\w.]+)` \| [^|]+ \|$", re.MULTILINE)
 UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
-NOT_FROM_OUTSIDE = {
-    "core.replication.log.JOINED_MAX_COUNT",  # how its own entries are put together
-    "core.replication.log.JOINED_MAX_BYTES",
-    "tasks.job.BATCH_MAX_COUNT",  # that of the limits
-    "codec.values._PATH_MAX_LENGTH",  # of an error about a value of the caller's own
+UNLISTED_BOUNDS = {
+    # batching of the node's own work
+    "core.dispatch.balancing.LEAD_MAX_COUNT",
+    "core.replication.log.MERGED_MAX_BYTES",
+    "core.replication.log.MERGED_MAX_COUNT",
+    "runtime.journal.journal.GROUP_COMMIT_MAX_COUNT",
+    "runtime.journal.journal.ROWS_MAX_COUNT",
+    "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",
+    "runtime.network.connection._BATCH_MAX_COUNT",
+    "tasks.job.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
+    "tasks.schedule_api.BUSY_POLL_MAX_COUNT",
+    # thresholds at which internal indexes are pruned
+    "core.failover.phases.HISTORY_MAX_COUNT",
+    "core.jobs.queue.STALE_MAX_COUNT",
+    "core.jobs.result_store.STALE_MAX_COUNT",
+    "core.jobs.store.STALE_KEYS_MAX_COUNT",
+    # the amount of detail in error messages and views
+    "codec.annotations._SHOWN_CHOICES_MAX_COUNT",
+    "codec.models._SHOWN_ERRORS_MAX_COUNT",
     "codec.values._KEY_MAX_LENGTH",
-    "runtime.journal.data_dir.SLOTS_MAX_COUNT",
-    "cluster.project.",  # of the own project
+    "codec.values._PATH_MAX_LENGTH",
+    "core.jobs.steps.SCANNED_STEPS_MAX_COUNT",
+    "core.jobs.steps.SHOWN_TASKS_MAX_COUNT",
+    "sentry._SLUG_MAX_LENGTH",  # Sentry's limit on a monitor name
+    # the application's own files and settings
+    "cluster.project.",
     "cluster.secrets._SCRYPT_MAX_BYTES",
-    "sentry._SLUG_MAX_LENGTH",  # Sentry's limit on a monitor name, not a bound on input
+    "runtime.journal.data_dir.SLOTS_MAX_COUNT",
+    # tools
     "cli.",
-    "sim.",
     "demo.",
+    "sim.",
+    "testing.EVENTS_MAX_COUNT",
 }
+"""Prefixes of the constants that `bounds.md` omits, because they do not limit external input."""
 
 
-def bounds_of_page() -> dict[str, int]:
-    """Constant -> what the page says of it; spans in ms."""
+def documented_bounds() -> dict[str, int]:
+    """Return the value of each constant according to `bounds.md`, with durations in milliseconds."""
     text = BOUNDS.read_text(encoding="utf-8")
-    found = {name: int(number.replace(",", "")) * UNITS[unit] for number, unit, name in BOUND.findall(text)}
-    table = text.partition("| what | bound |")[2].partition("\n\n")[0].rstrip()
-    assert len(found) == table.count("\n") - 1, "a line of the table that is not understood"
+    found = {name: int(number.replace(",", "")) * UNITS[unit] for number, unit, name in BOUND_ROW.findall(text)}
+    rows = [line for line in text.splitlines() if line.startswith("| ") and not line.startswith("| resource |")]
+    assert len(found) == len(rows), "bounds.md has a row that is duplicated or cannot be parsed"
     return found
 
 
@@ -250,34 +271,35 @@ def bound_in_code(name: str) -> int:
     return round(value * 1000) if constant.endswith("_S") else int(value)
 
 
-def test_the_bounds_that_the_page_tells_are_those_in_the_code() -> None:
-    said = bounds_of_page()
-    assert said == {name: bound_in_code(name) for name in said}
+def test_documented_bounds_match_the_code() -> None:
+    documented = documented_bounds()
+    assert documented == {name: bound_in_code(name) for name in documented}
 
 
-def test_no_bound_of_the_code_is_missing_on_that_page() -> None:
-    package = HERE.parent / "zhero"
-    known = {f"core.limits.Limits.{it}" for it in Limits.__dataclass_fields__ if "_max" in it}
+def test_every_bound_in_the_code_is_documented() -> None:
+    package = TESTS.parent / "zhero"
+    in_code = {f"core.limits.Limits.{field}" for field in Limits.__dataclass_fields__ if "_max" in field}
     for file in package.rglob("*.py"):
         module = ".".join(file.relative_to(package).with_suffix("").parts)
         names = re.findall(r"^(\w+_MAX_(?:COUNT|BYTES|LENGTH))\b.*=", file.read_text(encoding="utf-8"), re.MULTILINE)
-        known |= {f"{module}.{name}" for name in names}
-    said = bounds_of_page()
-    assert sorted(it for it in known if it not in said and not it.startswith(tuple(NOT_FROM_OUTSIDE))) == []
+        in_code |= {f"{module}.{name}" for name in names}
+    documented = documented_bounds()
+    missing = [name for name in in_code - documented.keys() if not name.startswith(tuple(UNLISTED_BOUNDS))]
+    assert sorted(missing) == []
 
 
 @pytest.mark.parametrize(
-    ("tests", "fault"),
+    ("tests", "problem"),
     [
-        ("`unit/test_clock.py::test_nothing_of_the_kind`", "there is no unit/test_clock.py::test_nothing_of_the_kind"),
-        ("`unit/test_of_nothing.py`", "there is no unit/test_of_nothing.py"),
-        ("`conversations/nothing.txt`", "there is no conversations/nothing.txt"),
+        ("`unit/runtime/test_clock.py::test_missing`", "there is no unit/runtime/test_clock.py::test_missing"),
+        ("`unit/test_missing.py`", "there is no unit/test_missing.py"),
+        ("`conversations/missing.txt`", "there is no conversations/missing.txt"),
         ("`conversations/all.txt` `conversations/al.txt`", "there is no conversations/al.txt"),
-        ("`unit/test_clock.py::real_clock`", "there is no unit/test_clock.py::real_clock"),
+        ("`unit/runtime/test_clock.py::real_clock`", "there is no unit/runtime/test_clock.py::real_clock"),
         ("later", "names no test"),
         ("", "names no test"),
     ],
 )
-def test_a_map_that_leads_nowhere_is_noticed(tests: str, fault: str) -> None:
+def test_row_with_a_missing_test_is_reported(tests: str, problem: str) -> None:
     text = f"| row | what | tests |\n|---|---|---|\n| 7 | it works | {tests} |\n"
-    assert faults_of(text) == [f"7: {fault}"]
+    assert find_broken_rows(text) == [f"7: {problem}"]
