@@ -87,7 +87,6 @@ class Components:
             self.replication.full_backup_name,
             lambda: placement.takeover.importing_shards(),
             key_of,
-            self.replication.supports_all_entries,
             member_list.signatures,
         )
         self.starts = StartGate(outbox, self.replicas.is_acked)

@@ -33,6 +33,7 @@ MemberEventKind = Literal[
     "owner_changed",
     "unresponsive",
     "responsive",
+    "outdated",
 ]
 JobEventKind = Literal[
     "queued",
@@ -84,6 +85,7 @@ class MemberEvent:
             - "died": The member was declared dead.
             - "lagging", "recovered": The member's event loop is delayed, or runs on time again.
             - "unresponsive", "responsive": The member sends heartbeats but answers no requests, or answers again.
+            - "outdated": The member runs a zhero version that is too old for this cluster. `detail` is that version.
             - "owner_changed": The member became the owner, the elected leader that holds the delayed queue.
         name: The member's name.
         id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.
@@ -318,6 +320,8 @@ def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
             return _member_event("left", member)
         case engine_events.PeerLagging(member, age_ms, lagging):
             return _member_event("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
+        case engine_events.PeerOutdated(member):
+            return _member_event("outdated", member, member.version)
         case engine_events.PeerUnresponsive(member, waited_ms, is_over):
             return _member_event("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
         case engine_events.Joined(joined, others):

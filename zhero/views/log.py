@@ -36,6 +36,7 @@ from ..core.schema.events import (
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
+    PeerOutdated,
     PeerSuspected,
     PeerUnresponsive,
     ProcessPaused,
@@ -177,6 +178,11 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             return logging.WARNING, f"! dead letter dropped task={task} id={format_job_id(job)}: the store is full"
         case ReportIgnored(job, attempt):
             return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"
+        case PeerOutdated(member):
+            return logging.WARNING, (
+                f"! member version is not supported {_member_fields(member)} version={member.version}: "
+                "jobs can be lost; upgrade that node now"
+            )
         case PeerMisbehaved(peer, reason):
             return logging.WARNING, f"! peer message rejected node_id={peer.node.hex()[:8]}: {reason}"
         case _:

@@ -56,7 +56,6 @@ class Admission:
         full_backup: Callable[[ShardLog], str],
         incoming_shards: Callable[[], list[Shard]] = list,
         key_of: KeyOf = key_of_bytes,
-        may_replace: Callable[[ShardLog], bool] = lambda log: True,
         signatures: Mapping[str, Definition] | None = None,
     ) -> None:
         """Initialize the component.
@@ -64,12 +63,10 @@ class Admission:
         Args:
             incoming_shards: Returns the shards that this node has taken over but not fully imported yet.
             key_of: Computes the deduplication key of a job.
-            may_replace: Returns whether all backups of a shard understand the `Replaced` entry.
             signatures: See `MemberList.signatures`.
         """
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
-        self._may_replace = may_replace
         self._incoming_shards = incoming_shards
         self._disk_is_full = disk_is_full
         self._full_backup = full_backup
@@ -195,7 +192,6 @@ class Admission:
         header = self._header(call)
         merged = deduplicate(
             *(log.shard, header, rule, call.jobs, new, self._key_of, now_ms, call.delay_ms),
-            may_replace=self._may_replace(log),
         )
         if isinstance(merged, Refused):
             return merged, 0

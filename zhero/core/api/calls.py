@@ -80,7 +80,6 @@ class Calls:
         self._ownership = ownership
         self._scheduler = scheduler
         self._admission = admission
-        self._replication = replication
         self._waiters = waiters
         self._limits = limits
         self._outbox = outbox
@@ -95,9 +94,7 @@ class Calls:
         routing = self.routing = Routing(
             member_list, limits, outbox, lambda: ownership.owner, self._try_locally, self._has_job, replies.send
         )
-        jobs = self.jobs = JobCalls(
-            member_list, shards, replication, scheduler, waiters, routing, replies, limits, outbox, stop
-        )
+        jobs = self.jobs = JobCalls(member_list, shards, scheduler, waiters, routing, replies, limits, outbox, stop)
         enqueues = EnqueueCalls(
             member_list, shards, ownership, scheduler, admission, waiters, jobs, routing, replies, limits
         )
@@ -220,8 +217,6 @@ class Calls:
                 is_known or self._scheduler.next_occurrence(job) is not None
             ):
                 return False
-            if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):
-                return False  # The checkpoint could not be replicated now. The call is repeated shortly.
         self._local_handlers[type(call)](caller, call, now_ms)
         return True
 

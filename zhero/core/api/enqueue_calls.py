@@ -25,10 +25,6 @@ from .job_calls import JobCalls
 from .replies import Replies
 from .routing import Routing
 
-_OLD_OWNER_MESSAGE = (
-    "the owner of the delayed queue runs zhero 0.1.0, which cannot store runtime schedules: upgrade it first"
-)
-_OLD_MEMBER_MESSAGE = "a node in the cluster runs zhero 0.1.0, which does not support workflows: upgrade it first"
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of a call that is forwarded to another member. The call must fit into a frame."""
 
@@ -68,10 +64,6 @@ class EnqueueCalls:
         spec = self._member_list.specs.get(call.task)
         if refused is not None:
             self._replies.send(caller, refused)
-        elif call.replaces and self._is_owner_outdated():
-            self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, _OLD_OWNER_MESSAGE))
-        elif call.steps and any(member.protocol == 0 for member in self._member_list):
-            self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, _OLD_MEMBER_MESSAGE))
         elif (
             call.delay_ms
             or call.keyed
@@ -89,9 +81,8 @@ class EnqueueCalls:
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
         elif self._admission.is_draining and self._can_relay(call):
-            self._routing.route(
-                caller, call, now_ms, to_owner=True
-            )  # In this node's shard, each job would need a handoff of its own.
+            # In this node's shard, each job would need a handoff of its own.
+            self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._put(self._shards.own, caller, call, now_ms)
 
@@ -121,12 +112,6 @@ class EnqueueCalls:
             self._replace_schedule_job(log, caller, call, now_ms)
         else:
             self._put(log, caller, call, now_ms)
-
-    def _is_owner_outdated(self) -> bool:
-        """Return whether the owner runs zhero 0.1.0, which does not understand `Enqueue.replaces`."""
-        owner = self._ownership.owner
-        member = None if owner is None else self._member_list.get(owner)
-        return member is not None and member.protocol == 0
 
     def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Enqueue the job of a runtime schedule, and cancel the previous job of the same name.

@@ -36,7 +36,6 @@ from ..schema.requests import (
 )
 from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
-from .listing import matches_filters
 
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
 """The types of calls that every member answers."""
@@ -70,8 +69,6 @@ class _Query:
         """Return the merged listing of all members."""
         jobs = list(self.jobs.values())
         if call.limit:
-            after = call.after  # Members of zhero 0.1.0 apply neither this cursor nor the filters.
-            jobs = [item for item in jobs if (after is None or item.sort_key > after) and matches_filters(item, call)]
             jobs.sort(key=lambda item: item.sort_key)
         return JobList(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.unreachable))
 

@@ -11,7 +11,6 @@ from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
-from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.ids import JobId
@@ -45,7 +44,6 @@ class JobCalls:
         self,
         member_list: MemberList,
         shards: LocalShards,
-        replication: Replicator,
         scheduler: Scheduler,
         waiters: Waiters,
         routing: Routing,
@@ -56,7 +54,6 @@ class JobCalls:
     ) -> None:
         self._member_list = member_list
         self._shards = shards
-        self._replication = replication
         self._scheduler = scheduler
         self._waiters = waiters
         self._routing = routing
@@ -152,9 +149,7 @@ class JobCalls:
         elif log is None or record is None or record.worker != worker:
             self._replies.send(caller, ActionResult(False))
         else:
-            # A backup of zhero 0.1.0 cannot apply the entry, so the checkpoint is dropped.
-            if self._replication.supports_all_entries(log):
-                log.append(CheckpointSaved(call.job, call.state))
+            log.append(CheckpointSaved(call.job, call.state))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:

@@ -156,13 +156,8 @@ def _matches(info: JobInfo, call: ListJobs) -> bool:
     # The job may have become a dead letter, or been retried, since its id was collected.
     dead = info.state is JobState.DEAD
     is_asked_for = dead is call.dead and info.state is not JobState.BROADCAST and call.task in (None, info.task)
-    return is_asked_for and matches_filters(info, call)
-
-
-def matches_filters(info: JobInfo, call: ListJobs) -> bool:
-    """Return whether the job matches the call's `queue` and `text` filters."""
     is_in_queue = not call.queue or info.state in _states_of(call.queue)
-    return is_in_queue and (not call.text or has_text(info, call.text))
+    return is_asked_for and is_in_queue and (not call.text or has_text(info, call.text))
 
 
 def _states_of(queue: str) -> list[JobState]:

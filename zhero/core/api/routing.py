@@ -140,12 +140,7 @@ class Routing:
             is_other = owner is not None and owner in self._member_list and owner != self._member_list.local.incarnation
             request.awaiting = [owner] if owner is not None and is_other else []
         else:
-            candidates = [
-                member
-                for member in self._member_list.others
-                if member.protocol != 0 or not isinstance(call, SaveCheckpoint)
-            ]
-            request.awaiting = [member.incarnation for member in candidates]
+            request.awaiting = [member.incarnation for member in self._member_list.others]
         for incarnation in request.awaiting:
             self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:

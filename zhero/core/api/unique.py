@@ -3,9 +3,6 @@
 The owner of the delayed shard is the primary of all such jobs, so one member decides and there is no race. It compares
 the values of the arguments, not their encoded bytes, with a key function that is passed to the engine. A repeated
 enqueue is recognized by its job id before any comparison.
-
-Members of zhero 0.1.0 do not understand `Replaced`. While such a member is a backup, a duplicate is enqueued beside the
-waiting job. While it is the owner, jobs are not deduplicated.
 """
 
 from __future__ import annotations
@@ -69,15 +66,12 @@ def deduplicate(
     key_of: KeyOf,
     now_ms: int,
     delay_ms: int,
-    *,
-    may_replace: bool,
 ) -> Deduplication | Refused:
     """Decide which jobs are new and which are duplicates, without changing the shard.
 
     Args:
         header: The header of all the jobs, without a deduplication key.
         new: The jobs whose ids the node has not seen before.
-        may_replace: Whether all backups understand `Replaced`.
     """
     # Read the fields once; `replace` would do it for each job.
     header_fields = {field.name: getattr(header, field.name) for field in fields(header)}
@@ -93,7 +87,7 @@ def deduplicate(
         key = key_of(header.task, params, rule)
         existing = new_by_key.get(key)
         if existing is None:
-            existing = _find_existing(shard, rule, key, now_ms, may_replace=may_replace)
+            existing = _find_existing(shard, rule, key, now_ms)
         if existing is None:
             header_fields["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again")
             puts[job], new_by_key[key] = (Header(**header_fields), params), job
@@ -109,11 +103,11 @@ def deduplicate(
     return Deduplication(resolved, new_jobs, list(replaced.values()))
 
 
-def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
+def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
     if rule.then in ("keep", "raise"):
         return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
-    return shard.unique.last_waiting(key) if may_replace else None
+    return shard.unique.last_waiting(key)
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:

@@ -26,7 +26,6 @@ from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
-from ..schema.gossip import WAITS_FOR_JOURNAL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
@@ -139,21 +138,13 @@ class Dispatcher:
         if work not in member_list.matched_work:
             return False
         is_committed = log.commit_index(replica_count) >= group.index
-        backup = None if is_committed or not log.backups else self._backup_for_early_assignment(log, replica_count)
+        backup = None if is_committed or not log.backups else log.only_backup(replica_count)
         member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
         if member is None or not (is_committed or member.incarnation == backup):
             return self._fairness_wait_until_ms is None
         del log.shard.uncommitted.queues[replica_count]
         self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.index)
         return True
-
-    def _backup_for_early_assignment(self, log: ShardLog, replica_count: int) -> Incarnation | None:
-        """Return the backup that may be assigned a job before it acknowledges the job's entry, or None."""
-        backup = log.only_backup(replica_count)
-        if backup is None or log.journaled_index is None:
-            return backup
-        member = self._member_list.members.get(backup)
-        return backup if member is not None and (member.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
     def _next_worker(self, work: WorkKey, now_ms: int) -> Member | None:
         """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
@@ -289,7 +280,7 @@ class Dispatcher:
         """
         for log in self._shards.logs:
             for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
-                backup = self._backup_for_early_assignment(log, replica_count)
+                backup = log.only_backup(replica_count)
                 if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
                     self._flush_entries(log, now_ms)
 

@@ -202,8 +202,7 @@ class Handoffs:
         if successor not in self._member_list:  # a successor that is not a member would never reply
             self._fail(log.id, now_ms)
             return
-        member = self._member_list.get(successor)
-        if member is not None and member.protocol and self._replication.has_full_replica(log, successor):
+        if self._replication.has_full_replica(log, successor):
             self._replication.flush(log, now_ms)
             self._outbox.send_reliable(
                 successor, HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last_index)

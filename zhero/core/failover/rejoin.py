@@ -281,7 +281,7 @@ class Rejoin:
         """Return whether to wait until the successor's primary has resumed its shard or handed it off.
 
         This node must not wait if the other node is waiting for it. That happens in two cases: a better replica of the
-        successor is about to be taken over here (members of the first release rely on that), or both took over each
+        successor is about to be taken over here, or both took over each
         other's shard and this node has the higher id.
         """
         local = self._member_list.local.incarnation.node

@@ -57,7 +57,7 @@ class Member:
         loop_lag_ms: How long the member's event loop had been blocked at its last heartbeat.
         full_percent: How much of its job storage the member used at its last heartbeat.
         is_leaving: Whether the member has announced in a replication ack that it is about to leave.
-        protocol: The member's `PROTOCOL` version: 0 for the first release, None if not known yet.
+        protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
         clock_offset_ms: Local clock minus the member's clock, or None if not known yet. It converts the timestamps of a
             shard that is taken over. It includes the transit time of a heartbeat, so a converted time may be slightly
             late but is never early.

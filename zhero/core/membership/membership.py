@@ -20,8 +20,9 @@ from typing import Any
 
 from ..limits import TASKS_MAX_COUNT, Limits, Profile
 from ..schema.effects import Outbox
-from ..schema.events import IdentityTaken, PeerMisbehaved
+from ..schema.events import IdentityTaken, PeerMisbehaved, PeerOutdated
 from ..schema.gossip import (
+    OLDEST_PROTOCOL,
     PROTOCOL,
     GetTaskTable,
     Heartbeat,
@@ -45,7 +46,7 @@ from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
 from .majority import Majority
-from .member_list import Member, MemberList, hash_task_table
+from .member_list import Member, MemberList
 from .responsiveness import Responsiveness
 from .swim import Swim
 
@@ -286,6 +287,8 @@ class Membership:
         if not is_valid_heartbeat(heartbeat):
             self._outbox.emit(PeerMisbehaved(member.incarnation, "sent a heartbeat with invalid numbers"))
             return
+        if heartbeat.protocol < OLDEST_PROTOCOL and heartbeat.protocol != member.protocol:
+            self._outbox.emit(PeerOutdated(member.info))
         member.protocol = heartbeat.protocol
         self._detector.handle_heartbeat(member, heartbeat, now_ms)
         self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
@@ -341,13 +344,7 @@ class Membership:
             self._outbox.emit(
                 PeerMisbehaved(sender, f"sent {len(advertised) - len(member.specs)} invalid task definitions")
             )
-        member.tasks_hash = message.hash or hash_task_table(
-            advertised
-        )  # must match its heartbeats, or we would keep requesting the table
-        if not message.hash:  # only the first release omits the hash; its first heartbeat confirms this later
-            member.protocol = 0
-        elif member.protocol is None:  # at least this; the first heartbeat gives the exact number
-            member.protocol = 1
+        member.tasks_hash = message.hash
         if not member.heartbeat_count:  # a new member can be given jobs before its first heartbeat
             member.slots = message.slots
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)

@@ -212,16 +212,6 @@ class Replicator:
             return ""  # a replacement has already been added
         return "" if self._can_replace_full(log, len(log.backups)) else self._member_list.name_of(full[0])
 
-    def has_unknown_backup(self, log: ShardLog) -> bool:
-        """Whether a backup has joined so recently that its protocol version is not known yet."""
-        members = [self._member_list.get(incarnation) for incarnation in log.backups]
-        return any(member is not None and member.protocol is None for member in members)
-
-    def supports_all_entries(self, log: ShardLog) -> bool:
-        """Return whether all backups support every entry type. zhero 0.1.0 lacks `Replaced` and `CheckpointSaved`."""
-        members = [self._member_list.get(incarnation) for incarnation in log.backups]
-        return all(member is None or member.protocol for member in members)
-
     def _remove_surplus(self, log: ShardLog, wanted: int, now_ms: int) -> None:
         """Remove one surplus backup once the others have caught up. Prefer one that is leaving, full or behind."""
         backups = log.backups

@@ -233,6 +233,13 @@ class PeerLeft:
 
 
 @dataclass(slots=True)
+class PeerOutdated:
+    """A member runs a zhero version that is too old to share a cluster with this node."""
+
+    member: MemberInfo
+
+
+@dataclass(slots=True)
 class PeerUnresponsive:
     """A member sends heartbeats but has acknowledged no message for `waited_ms`, or responds again (`is_over`)."""
 
@@ -377,6 +384,7 @@ EngineEvent = (
     | PeerDied
     | PeerLeft
     | PeerLagging
+    | PeerOutdated
     | PeerUnresponsive
     | Joined
     | ProcessPaused

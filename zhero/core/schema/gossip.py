@@ -17,8 +17,8 @@ PROTOCOL = 2
 1: `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced`, `CheckpointSaved`.
 2: `AssignJobs.after_index`.
 """
-WAITS_FOR_JOURNAL = 2
-"""The first `PROTOCOL` level at which a worker can be assigned a job that its journal does not have yet."""
+OLDEST_PROTOCOL = 2
+"""The feature level of the previous release. Older nodes must not be in the cluster, and a warning names them."""
 
 
 @dataclass(slots=True)
@@ -131,7 +131,7 @@ class TaskTable:
 
     Attributes:
         slots: How many jobs the sender wants to hold. Receivers use it until its first heartbeat arrives.
-        hash: The hash of the table, as in the sender's heartbeats; 0 from earlier versions. A receiver cannot always
+        hash: The hash of the table, as in the sender's heartbeats. A receiver cannot always
             compute it, because decoding drops the options that its version does not know.
         pauses: All pauses that the sender knows.
     """
