@@ -625,9 +625,8 @@ class Client(Hub):
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
         """Return when a call that first failed at `failed_at_s` stops waiting for a node."""
-        if isinstance(
-            call, LONG_CALLS
-        ):  # a long call may outlast any number of nodes, so each reply extends its deadline
+        # A long call may outlast any number of nodes, so each reply extends its deadline.
+        if isinstance(call, LONG_CALLS):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
 

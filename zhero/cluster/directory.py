@@ -149,9 +149,8 @@ class Directory:
         if not re.fullmatch(CLUSTER_PATTERN, cluster):
             raise ValueError(f"invalid cluster name: {cluster!r}")
         self.path = root / cluster
-        self._cache: dict[
-            Path, tuple[tuple[int, ...], NodeEntry | None]
-        ] = {}  # file -> version and entry at the last read
+        # File -> version and entry at the last read.
+        self._cache: dict[Path, tuple[tuple[int, ...], NodeEntry | None]] = {}
 
     def announce(self, entry: NodeEntry) -> None:
         """Write or update a node's entry.

@@ -66,9 +66,8 @@ class Seeds:
         self._log = logger
         self._rng = rng
         self._last_resolved: dict[str, list[str]] = {}  # seed -> endpoints from its last successful lookup
-        self._probed_at: dict[
-            tuple[NodeId, int], float
-        ] = {}  # (node, boot) -> time of the last probe that was not refused
+        # (node, boot) -> time of the last probe that was not refused.
+        self._probed_at: dict[tuple[NodeId, int], float] = {}
         self._warned: set[str] = set()  # seeds whose lookup failure has been logged
         self._warn_at = time.monotonic() + UNRESOLVED_WARN_S
         self._has_refreshed = False

@@ -487,9 +487,8 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
             raise_invalid(where, f"expected a table of {required} or more columns")
         jobs = unpack_ids(raw[0])
         values: list[Any] = [jobs]
-        for (_, encoding, is_collapsible), raw_column in zip(
-            others, raw[1:], strict=False
-        ):  # Unknown columns are ignored.
+        # Unknown columns are ignored.
+        for (_, encoding, is_collapsible), raw_column in zip(others, raw[1:], strict=False):
             column = encoding.unpack(raw_column)
             if len(column) != len(jobs):
                 if not is_collapsible or len(column) != 1:

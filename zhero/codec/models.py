@@ -73,9 +73,8 @@ class RecordAdapter:
             for parameter in parameters
             if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
         ]
-        self._nullable = {
-            parameter.name for parameter in parameters if parameter.default is None
-        }  # These accept None whatever their annotation.
+        # These accept None whatever their annotation.
+        self._nullable = {parameter.name for parameter in parameters if parameter.default is None}
 
     def is_instance(self, value: object) -> bool:
         return isinstance(value, self._model)

@@ -123,9 +123,8 @@ class Draining:
         if not self._callers:
             for member in self._member_list.others:
                 self.announce_leaving(member)
-            if (
-                self._member_list.others or self._member_list.departed
-            ):  # A node that has always been alone expects no successor.
+            # A node that has always been alone expects no successor.
+            if self._member_list.others or self._member_list.departed:
                 self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
         self._admission.is_draining = True
         if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.

@@ -550,9 +550,8 @@ class Engine:
             for log in shards.logs:
                 if log.shard.finished or log.shard.moved_jobs:
                     has_progressed |= self._reports.process_pending(log, now_ms)
-                if (
-                    log.shard.requested_replica_counts != log.chosen_replica_counts
-                ):  # A job requests a new number of backups.
+                # A job requests a new number of backups.
+                if log.shard.requested_replica_counts != log.chosen_replica_counts:
                     pending_work.cluster = True
             if pending_work.cluster:
                 has_progressed |= self._replication.process_pending(now_ms)

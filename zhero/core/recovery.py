@@ -84,9 +84,8 @@ class Recovery:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, True, journaled_index=shard.last_index)
                 self._replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
-                    replica.unjournaled_chunks = list(
-                        export_all(shard)
-                    )  # The replica is not stored in any segment yet.
+                    # The replica is not stored in any segment yet.
+                    replica.unjournaled_chunks = list(export_all(shard))
                     for source in _imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.

@@ -459,7 +459,6 @@ class Lifecycle:
 async def _result_of(future: Future[T]) -> T:
     """Await a concurrent future on any loop. Cancelling the wait does not cancel the future."""
     wrapped = asyncio.wrap_future(future)
-    wrapped.add_done_callback(
-        lambda done: done.cancelled() or done.exception()
-    )  # or asyncio reports it as never retrieved
+    # Or asyncio reports it as never retrieved.
+    wrapped.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(wrapped)

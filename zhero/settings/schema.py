@@ -49,9 +49,8 @@ def _schema_for(name: str, hint: Any) -> dict[str, Any]:
     value_type = (
         next((arg for arg in get_args(hint) if arg is not type(None)), hint) if type(None) in get_args(hint) else hint
     )
-    result = dict(
-        _TYPES.get(value_type, _STRING_OR_LIST)
-    )  # All other settings are lists, and accept a single string too.
+    # All other settings are lists, and accept a single string too.
+    result = dict(_TYPES.get(value_type, _STRING_OR_LIST))
     if name in _CHOICES:
         result["enum"] = list(_CHOICES[name])
     if name == "cluster":

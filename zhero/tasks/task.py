@@ -230,9 +230,8 @@ class Task(TaskInternals):
         try:
             job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
         except ParamsInvalid:
-            with task.redacting_errors(
-                params
-            ):  # entered only on error, because a context manager would slow down every enqueue
+            # Entered only on error, because a context manager would slow down every enqueue.
+            with task.redacting_errors(params):
                 raise
         return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 

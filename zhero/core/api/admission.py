@@ -232,9 +232,8 @@ class Admission:
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return a new list of the jobs whose ids this node has not seen. If an id repeats, keep its first job."""
-        if len(jobs) == 1 and not (
-            self._handed_off or self._outbox.pending_work.cluster
-        ):  # Fast path: no shard is moving.
+        # Fast path: no shard is moving.
+        if len(jobs) == 1 and not (self._handed_off or self._outbox.pending_work.cluster):
             for log in self._shards.logs:
                 if jobs[0][0] in log.shard or jobs[0][0] in log.shard.results:
                     return []

@@ -103,9 +103,8 @@ class Assignments:
         self._reports: dict[ShardId, list[RunReport]] = {}
         self._started: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
-        self._fenced: dict[
-            ShardId, Incarnation
-        ] = {}  # shard -> the node that is taking it over; its assignments are rejected
+        # Shard -> the node that is taking it over; its assignments are rejected.
+        self._fenced: dict[ShardId, Incarnation] = {}
         self.is_closed = False  # if true, this node is leaving and accepts no new jobs
 
     # --- capacity and outgoing messages -------------------------------------------------------------------------------

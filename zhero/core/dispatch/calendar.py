@@ -86,10 +86,11 @@ class Calendar:
         first = self.next_time(spec, done_until_ms)
         if first is None or self.due_wall_ms(spec, first) > wall_now_ms:
             return None
+        # Times up to this bound are due, whatever their jitter.
         latest, upper_bound = (
             first,
             wall_now_ms - spec.jitter_ms,
-        )  # times up to this bound are due, whatever their jitter
+        )
         while latest < upper_bound:
             middle = (latest + upper_bound) // 2
             found = self._next_cron_time(spec.cron, middle)

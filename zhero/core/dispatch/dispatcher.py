@@ -83,13 +83,11 @@ class Dispatcher:
         self._fairness_wait_until_ms: int | None = None
         self.is_closed = False  # if true, no more jobs are assigned
         self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
-        self._postponed: list[
-            tuple[ShardLog, JobId, Incarnation, int]
-        ] = []  # starts that wait until membership is confirmed
+        # Starts that wait until membership is confirmed.
+        self._postponed: list[tuple[ShardLog, JobId, Incarnation, int]] = []
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
-        self._uncommitted_counts: dict[
-            Incarnation, int
-        ] = {}  # worker -> assignments that wait to be committed; no zero counts
+        # Worker -> assignments that wait to be committed; no zero counts.
+        self._uncommitted_counts: dict[Incarnation, int] = {}
         self._reported_renames: set[WorkKey] = set()  # at most one for each work key
         self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0

@@ -380,9 +380,8 @@ class Handoffs:
             self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))
         self._takeover.requeue_orphans(target, now_ms)
         self._assignments.handle_shard_moved(ShardMoved(shard_id, into))
-        staying_count = sum(
-            not member.is_leaving for member in self._member_list.peers
-        )  # the source may be the only other member
+        # The source may be the only other member.
+        staying_count = sum(not member.is_leaving for member in self._member_list.peers)
         replica_count = min(target.shard.limits.backups, staying_count)
         target.when_committed(replica_count, lambda: self._confirm(sender, shard_id, into))
 

@@ -78,9 +78,8 @@ class Rejoin:
         self._on_resumed = on_resumed
         self._verifying: dict[ShardId, ShardLog] = {}  # frozen shards, by their old id
         self._retry_at_ms: dict[ShardId, int] = {}  # when to repeat a query whose result was not final
-        self._successors: dict[
-            ShardId, tuple[ShardId, int]
-        ] = {}  # shard -> its successor, and when the wait for it began
+        # Shard -> its successor, and when the wait for it began.
+        self._successors: dict[ShardId, tuple[ShardId, int]] = {}
         self.last_indexes: dict[ShardId, int] = {}  # index of each shard's last entry before it was frozen
         self._restored_indexes: dict[ShardId, int] = {}  # a restored shard is durable once the journal has this entry
         self.returned_shards = ReturnedShards(member_list, limits)
@@ -154,9 +153,8 @@ class Rejoin:
         log = self._verifying.get(query.shard_id)
         if log is None:
             return
-        destination = self._assignments.moves.resolve(
-            query.moved_into or query.shard_id
-        )  # the shard may have moved again since the reply
+        # The shard may have moved again since the reply.
+        destination = self._assignments.moves.resolve(query.moved_into or query.shard_id)
         successor = self._rejoining_successor(query.moved_into)
         if self._has_longer_replica(query, destination) or (
             successor is not None and self._should_wait_for(successor, destination)

@@ -205,9 +205,8 @@ class Takeover:
     def _is_reporter_for(self, shard_id: ShardId) -> bool:
         pending = self._pending.get(shard_id)
         if pending is None:
-            return (
-                self._member_list.get_by_node(shard_id.primary.node) is None
-            )  # a primary that has returned reports its own shard
+            # A primary that has returned reports its own shard.
+            return self._member_list.get_by_node(shard_id.primary.node) is None
         if (
             shard_id in self._assignments.moves.partial
             and self._assignments.moves.resolve(shard_id).primary in self._member_list

@@ -53,9 +53,8 @@ class Snapshot:
         self._shard = shard
         self._builder = ChunkBuilder(shard, size_bytes)
         self._ready, self._delayed, self._recorded = list(shard.ready), list(shard.delayed), shard.recorded_jobs()
-        self._child_jobs = {
-            child for children in shard.broadcasts.values() for child in children.pending
-        }  # exported with their parent
+        # Exported with their parent.
+        self._child_jobs = {child for children in shard.broadcasts.values() for child in children.pending}
         self._dead = dict(shard.dead)
         self._result_chunks = [
             chunk for chunk in export_results(shard, finished_jobs) if chunk != Chunk(epoch=shard.epoch)

@@ -212,9 +212,8 @@ class ResultStore:
                 if result.unique_window is not None:
                     self.add_unique_window(result.job, result.unique_window)
             elif result.child_outcomes and self._child_outcomes.get(result.job) == {}:
-                self._child_outcomes[result.job].update(
-                    result.child_outcomes
-                )  # the local result lacked the child outcomes
+                # The local result lacked the child outcomes.
+                self._child_outcomes[result.job].update(result.child_outcomes)
         for job, expires_at_ms in ids:
             if job not in self._keyed_ids:
                 self._keyed_ids[job] = expires_at_ms

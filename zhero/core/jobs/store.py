@@ -77,9 +77,8 @@ class JobStore:
         self.ready: dict[JobId, bytes] = {}
         self.delayed: dict[JobId, bytes] = {}
         self._records: dict[JobId, JobRecord] = {}  # live jobs that have a record
-        self.in_flight_batches: dict[
-            JobId, InFlightBatch
-        ] = {}  # jobs on their first assignment that have no record yet
+        # Jobs on their first assignment that have no record yet.
+        self.in_flight_batches: dict[JobId, InFlightBatch] = {}
         self.in_flight_jobs: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
         self.dead: dict[JobId, JobRecord] = {}  # oldest first; at most `dead_max_count`
         self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST

@@ -265,12 +265,10 @@ class Joining:
             if sender_update.member.endpoint in self._seeds:
                 self._starting_seeds.add(sender_update.member.endpoint)
             if not self._is_founder(incarnation):
-                self._bootstrap_at_ms = max(
-                    self._bootstrap_at_ms, now_ms + DEFER_TO_OLDER_MS
-                )  # the older node should bootstrap
-                self._send_to_endpoint(
-                    sender_update.member.endpoint, self._make_sync(wants_reply=True)
-                )  # it may not know this node yet
+                # The older node should bootstrap.
+                self._bootstrap_at_ms = max(self._bootstrap_at_ms, now_ms + DEFER_TO_OLDER_MS)
+                # It may not know this node yet.
+                self._send_to_endpoint(sender_update.member.endpoint, self._make_sync(wants_reply=True))
             # A seed that has not replied may be a busy member of a running cluster, which must not get a rival.
             awaits_seed = now_ms < self._seeds_reply_by_ms and not self._starting_seeds.issuperset(self._seeds)
             if now_ms < self._bootstrap_at_ms or awaits_seed:

@@ -85,9 +85,8 @@ class Swim:
         self._forwarded_at_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
         self._sweep_at_ms: int | None = None
         self.has_left = False
-        self.disputed_deaths: list[
-            Incarnation
-        ] = []  # reported dead but seen recently; the failure detector probes them
+        # Reported dead but seen recently; the failure detector probes them.
+        self.disputed_deaths: list[Incarnation] = []
         self.health_score = 0  # Lifeguard's local health score: higher means that this node itself is slow
 
     @property

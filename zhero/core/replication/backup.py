@@ -254,9 +254,8 @@ class Replicas:
         if replica is None and (
             (divergence := self._divergences.get(message.shard_id)) is None or not divergence.awaits_resync
         ):
-            self._schedule_ack(
-                message.shard_id
-            )  # report the missing replica, or the primary would wait for acks for ever
+            # Report the missing replica, or the primary would wait for acks for ever.
+            self._schedule_ack(message.shard_id)
         if replica is None or not replica.is_in_sync:
             return
         try:

@@ -162,9 +162,8 @@ class Executor:
         self._mean_s = _INITIAL_MEAN_S
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._resuming_threads: set[concurrent.futures.Future[None]] = (
-            set()
-        )  # threads whose jobs are waiting to get a slot back
+        # Threads whose jobs are waiting to get a slot back.
+        self._resuming_threads: set[concurrent.futures.Future[None]] = set()
         self._resume_tasks: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
         self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
@@ -476,9 +475,8 @@ class Executor:
                         self._is_stepping = False
                     if queue:
                         if has_reports:
-                            await (
-                                _yield_to_loop()
-                            )  # let callers that awaited the last job resume before the next one starts
+                            # Let callers that awaited the last job resume before the next one starts.
+                            await _yield_to_loop()
                         now = yielded_at = monotonic()
                     continue
                 if slots.resuming or not queue:

@@ -214,9 +214,8 @@ class Tables:
             segments[segment].contents = merge_chunks(newest_first, self._segment_rows[segment].dead)
 
     def _read_headers(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
-        positions: dict[int, dict[bytes, bytes]] = {
-            segment: {} for segment in segments
-        }  # header number -> index in the list
+        # Header number -> index in the list.
+        positions: dict[int, dict[bytes, bytes]] = {segment: {} for segment in segments}
         for segment, number, body, crc in self.rows(db, "SELECT shelf, number, body, crc FROM headers ORDER BY 1, 2"):
             if self.verify_row(crc, "header", number ^ segment << 20, body) and segment in segments:
                 headers = segments[segment].contents.headers

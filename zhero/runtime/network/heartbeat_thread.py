@@ -164,9 +164,8 @@ class HeartbeatThread:
             if now >= check_at:
                 warned_mark = self._warn_if_blocked(now, warned_mark)
                 check_at = now + CHECK_INTERVAL_S
-            if (
-                is_urgent
-            ):  # too soon after the last heartbeat; the wake-up event is already set, so wait on the other one
+            # Too soon after the last heartbeat; the wake-up event is already set, so wait on the other one.
+            if is_urgent:
                 self._wait(MIN_INTERVAL_MS / 1000 - (now - published_at), self._stopped)
             elif not self._stopped.is_set():
                 self._wait(min(check_at, publish_at) - time.monotonic(), self._wakeup)

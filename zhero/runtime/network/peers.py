@@ -102,9 +102,8 @@ class PeerConnections:
         self._on_rejected = on_rejected
         self._reported: set[str] = set()  # endpoints whose rejection was reported; cleared when full
         self._peers: dict[Incarnation, _Dealer] = {}
-        self._unconnected: dict[
-            Incarnation, tuple[str, str]
-        ] = {}  # endpoint and key of members without a connection yet
+        # Endpoint and key of members without a connection yet.
+        self._unconnected: dict[Incarnation, tuple[str, str]] = {}
         # Temporary connections by endpoint and key, least recently used first.
         self._temporary: dict[tuple[str, str], _Dealer] = {}
         self._refusal_counts: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes

@@ -64,9 +64,8 @@ class FaultHistory:
         self._routes = network.routes
         self._deaths: dict[Incarnation, ObservedExit] = {}
         self._declared_dead_at_us: dict[NodeId, int] = {}
-        self._met_at_us: dict[
-            tuple[SimNode, NodeId, int], int
-        ] = {}  # (node, peer id, peer boot) -> time of the last join
+        # (node, peer id, peer boot) -> time of the last join.
+        self._met_at_us: dict[tuple[SimNode, NodeId, int], int] = {}
         self._degraded: dict[SimNode, int] = {}  # node -> number of under-replicated jobs
         self._degraded_at_us: dict[SimNode, int] = {}  # node -> the last time that this number changed
 
@@ -84,9 +83,8 @@ class FaultHistory:
                 incarnation = event.member.incarnation
                 if isinstance(event, PeerDied):
                     self._declared_dead_at_us[incarnation.node] = step.at_us
-                    self._met_at_us.pop(
-                        (node, incarnation.node, incarnation.boot), None
-                    )  # until the peer learns of this and rejoins
+                    # Until the peer learns of this and rejoins.
+                    self._met_at_us.pop((node, incarnation.node, incarnation.boot), None)
                 if incarnation in self._deaths:
                     self._deaths[incarnation].known_us = step.at_us
             elif isinstance(event, OwnerChanged):

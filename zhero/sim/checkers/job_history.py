@@ -180,9 +180,8 @@ class JobHistories:
         self._specs = {spec.name: spec for spec in specs}
         self._backups = backups
         self.jobs: dict[JobId, JobHistory] = {}
-        self.pending_calls: dict[
-            PendingCallKey, tuple[Call, int]
-        ] = {}  # calls without a reply, each with its start time
+        # Calls without a reply, each with its start time.
+        self.pending_calls: dict[PendingCallKey, tuple[Call, int]] = {}
         self.broadcasts: dict[str, list[JobHistory]] = {}  # task -> its enqueued broadcasts
         self.finished_in_step: list[JobHistory] = []
         self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists

@@ -108,9 +108,8 @@ class MembershipChecker:
         self._duplicated_ids: dict[NodeId, None] = {}  # node ids that two processes have had at the same time
         self._views: dict[SimNode, _MemberObservations] = {}
         self._streams: dict[tuple[Incarnation, Incarnation], _MessageStream] = {}
-        self._pending_requests: dict[
-            tuple[_ProcessKey, _ProcessKey], dict[int, None]
-        ] = {}  # references of requests without a reply
+        # References of requests without a reply.
+        self._pending_requests: dict[tuple[_ProcessKey, _ProcessKey], dict[int, None]] = {}
 
     def register(self, node: SimNode) -> None:
         """Start tracking a new process."""

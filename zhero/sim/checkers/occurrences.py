@@ -225,9 +225,8 @@ class OccurrenceChecker:
             return f"occurrence {number} started after {series.number}"
         if number not in (series.number + 1, series.merged_number + 1):
             return f"occurrence {number} directly follows {series.number}"
-        run_record = [candidate for candidate in last.runs if candidate.run.number][
-            -1
-        ]  # a run after a revival does not count as an occurrence
+        # A run after a revival does not count as an occurrence.
+        run_record = [candidate for candidate in last.runs if candidate.run.number][-1]
         if not run_record.ended_us:
             return f"occurrence {number} started while {series.number} was running"
         spec = self._spec(history.task)

@@ -64,9 +64,8 @@ class ReplyChecker:
         self._fault_history = fault_history
         self._scenario = scenario
         self._coverage = coverage
-        self._exited_members: dict[
-            PendingCallKey, set[str]
-        ] = {}  # pending cluster-wide query -> members that had already exited
+        # Pending cluster-wide query -> members that had already exited.
+        self._exited_members: dict[PendingCallKey, set[str]] = {}
 
     def on_call(self, node: SimNode, caller: Caller, call: Call | AbandonRequest) -> None:
         """Record which listed members have already exited when a cluster-wide query arrives."""
@@ -78,9 +77,8 @@ class ReplyChecker:
             for process in self._fault_history.processes
             if process.has_exited and process.incarnation in known
         }
-        self._exited_members[node, caller] = exited & self._exited_members.get(
-            (node, caller), exited
-        )  # a client may resend the query
+        # A client may resend the query.
+        self._exited_members[node, caller] = exited & self._exited_members.get((node, caller), exited)
 
     def on_answer(self, node: SimNode, caller: Caller, call: Call, since_us: int, answer: Answer) -> None:
         """Check one reply.

@@ -76,9 +76,8 @@ class SimNetwork:
         self._listeners: dict[str, SimProcess] = {}
         self._channels: list[SimChannel] = []
         self._subscriptions: list[SimSubscription] = []
-        self._reply_channels: dict[
-            int, dict[Incarnation, SimChannel]
-        ] = {}  # id of a process -> sender -> channel last used
+        # Id of a process -> sender -> channel last used.
+        self._reply_channels: dict[int, dict[Incarnation, SimChannel]] = {}
 
     # --- processes ------------------------------------------------------------------------------------------------
 

@@ -135,9 +135,8 @@ class LivenessPhase:
         if address.disk is not None and len(simulation.live_nodes) == 1:
             self._restart_only_node(address)
         elif address.disk is not None and within_ms < HANDOFF_MIN_MS:
-            simulation.disk_history.record_loss(
-                address.name, simulation.now_us
-            )  # jobs without replicas stay in its journal forever
+            # Jobs without replicas stay in its journal forever.
+            simulation.disk_history.record_loss(address.name, simulation.now_us)
 
     def _restart_only_node(self, address: SimAddress) -> None:
         """Restart the only node after its shutdown, so that it runs the jobs left in its journal."""

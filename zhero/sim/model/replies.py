@@ -126,9 +126,8 @@ class ReplyModel:
             and isinstance(call, CLUSTER_QUERIES)
             and (is_deferred or isinstance(call, ListJobs) or len(self._engine.members(step.now_ms)) > 1)
         ):  # a long list takes several steps
-            self._query_deadlines[caller] = (
-                step.now_ms + self._answer_ms
-            )  # a query that is resent meanwhile gets only one reply
+            # A query that is resent meanwhile gets only one reply.
+            self._query_deadlines[caller] = step.now_ms + self._answer_ms
             self._coverage["cluster-wide query"] += 1
         elif immediate is None:
             raise InvariantViolation(f"P7: no reply to {format_value(call)} from {format_value(caller)}")
@@ -138,9 +137,8 @@ class ReplyModel:
         if not self._query_deadlines:
             return
         for caller in step.partly_answered_callers() & self._query_deadlines.keys():
-            self._query_deadlines[caller] = (
-                step.now_ms + self._answer_ms
-            )  # each part of a long list extends the deadline
+            # Each part of a long list extends the deadline.
+            self._query_deadlines[caller] = step.now_ms + self._answer_ms
         late = [caller for caller, until_ms in self._query_deadlines.items() if until_ms <= step.now_ms]
         answers = step.answers() if late else {}
         for caller in late:

@@ -163,9 +163,8 @@ class SimClient:
         self._ids = IdSource(rng.getrandbits(64))
         self._ref = 0
         self._pending: dict[int, Call] = {}
-        self._enqueue_targets: dict[
-            int, Incarnation
-        ] = {}  # request reference -> the node that first received the enqueue call
+        # Request reference -> the node that first received the enqueue call.
+        self._enqueue_targets: dict[int, Incarnation] = {}
         self._channel: SimChannel | None = None
         self._peer: Incarnation | None = None  # the node at the endpoint, as far as the client knows
         self._is_active = False
