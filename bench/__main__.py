@@ -67,12 +67,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = arg_parser.parse_args(argv)
     if unknown := [script for script in args.scripts if script not in SCRIPTS]:
         arg_parser.error(f"no such script: {', '.join(unknown)}")
+    if missing := [script for script in SCRIPTS if not script_exists(script)]:
+        arg_parser.error(f"SCRIPTS lists modules that are not in bench/: {', '.join(missing)}")
     rows = [["script", "measure", "baseline", "unit", "median", "baseline median", "ratio"]]
     reports: dict[str, Any] = {}
     notes: list[str] = []
     failed: list[str] = []
     started_at = time.monotonic()
-    for script in args.scripts or filter(script_exists, SCRIPTS):
+    for script in args.scripts or SCRIPTS:
         print(f"{script} ...", file=sys.stderr, flush=True)
         code, report, last_error = run_script(script)
         reports[script] = report

@@ -145,8 +145,11 @@ async def measure_all(plan: Plan, report: Report) -> None:
     async with pairs() as found:
         curve, plain, keys = (found[kind] for kind in KINDS)
         through = column("enqueue_many and run", "plain", "us/job")
-        trips = [column(f"round trip, {what}", "plain", "us/job") for what in ("p50", "p99")]
-        named = [column(f"with keys: round trip, {what}", "one secret", "us/job") for what in ("p50", "p99")]
+        trips = [column(f"round trip, {percentile_name}", "plain", "us/job") for percentile_name in ("p50", "p99")]
+        named = [
+            column(f"with keys: round trip, {percentile_name}", "one secret", "us/job")
+            for percentile_name in ("p50", "p99")
+        ]
         report.measures += [through, *trips, *named]
         count, trip_count = plan.jobs, max(1, plan.jobs // ROUND_TRIPS_DIVISOR)
         await run_rounds(plan, [through], partial(curve.time_batches, count), partial(plain.time_batches, count))

@@ -102,14 +102,14 @@ async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
             level = Level(name, folder, report)
             await stack.enter_async_context(level.node)
             accepts = max(1, plan.jobs // ACCEPTS_DIVISOR)
-            for what, units, subject, baseline in (
+            for label, units, subject, baseline in (
                 ("enqueue_many", [""], level.enqueue_then_run, memory.enqueue_then_run),
                 ("enqueue_many and run", [""], level.enqueue_and_run, memory.enqueue_and_run),
                 ("accept", [", p50", ", p99"], level.time_accepts, memory.time_accepts),
             ):
-                columns = [column(f"{name}: {what}{unit}", "memory", "us/job") for unit in units]
+                columns = [column(f"{name}: {label}{unit}", "memory", "us/job") for unit in units]
                 report.measures += columns
-                count = accepts if what == "accept" else plan.jobs
+                count = accepts if label == "accept" else plan.jobs
                 await run_rounds(plan, columns, partial(subject, count), partial(baseline, count))
 
 

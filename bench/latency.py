@@ -209,8 +209,8 @@ async def one_by_one(node: zhero.Node, name: str, against: str, bare: Call, plan
     rate = await measure_rate(node)
     for state in ("idle", "half load"):
         columns = [
-            column(f"{name}, {state}: to {what}, {share}", against, "us")
-            for what in ("start", "result")
+            column(f"{name}, {state}: to {phase}, {share}", against, "us")
+            for phase in ("start", "result")
             for share in ("p50", "p99")
         ]
         report.measures += columns

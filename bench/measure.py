@@ -183,7 +183,9 @@ class Report:
     def mismatches(self) -> list[str]:
         """One message for each check whose total differs from the expected total."""
         return [
-            f"{name}: {got} instead of {expected}" for name, (expected, got) in self.counts.items() if expected != got
+            f"{name}: {counted} instead of {expected}"
+            for name, (expected, counted) in self.counts.items()
+            if expected != counted
         ]
 
     def as_json(self) -> dict[str, Any]:
@@ -192,7 +194,7 @@ class Report:
             "machine": self.machine,
             "options": self.options,
             "measures": [measure.as_json() for measure in self.measures],
-            "counts": {name: {"expected": want, "counted": got} for name, (want, got) in self.counts.items()},
+            "counts": {name: {"expected": want, "counted": counted} for name, (want, counted) in self.counts.items()},
             "wrong": self.mismatches,
         }
 

@@ -98,13 +98,13 @@ async def run_worker(name: str, folder: str, backups: int) -> None:
     loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().strip()))
     async with make_node(name, folder, backups, gate, WORKERS):
         Child.send_reply({})
-        while what := await commands.get():
-            if what == "close":
+        while command := await commands.get():
+            if command == "close":
                 gate.close()
-            elif what == "open":
+            elif command == "open":
                 gate.open()
             reply: dict[str, Any] = {"holding": gate.holding, "run": len(jobs.marks), "cpu_s": cpu_s()}
-            if what == "marks":
+            if command == "marks":
                 reply["marks"] = jobs.marks[:]
                 jobs.marks.clear()
             Child.send_reply(reply)
@@ -116,14 +116,14 @@ class LocalWorker:
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
 
-    async def ask(self, what: str) -> dict[str, Any]:
+    async def ask(self, command: str) -> dict[str, Any]:
         """Handle a command and return the reply that a worker process would send."""
-        if what == "close":
+        if command == "close":
             self._gate.close()
-        elif what == "open":
+        elif command == "open":
             self._gate.open()
         reply: dict[str, Any] = {"holding": self._gate.holding, "run": len(jobs.marks), "cpu_s": 0.0}
-        if what == "marks":
+        if command == "marks":
             reply["marks"] = jobs.marks[:]
             jobs.marks.clear()
         return reply
@@ -154,19 +154,19 @@ class Pipeline:
         against = "bare loop" if self._bare is None else "bare processes"
         unit = "us of cpu/job" if self._cpu else "us/job"
 
-        def row(what: str) -> Measure:
-            measure = column(f"{name}: {what}", against, unit)
+        def row(label: str) -> Measure:
+            measure = column(f"{name}: {label}", against, unit)
             report.measures.append(measure)
             return measure
 
         singles = plan.jobs if self._bare is None else max(1, plan.jobs // SINGLES_DIVISOR)
         bare = partial(self._time_baseline, plan.jobs, report, against)
-        for what, count, fill, wanted in (
+        for label, count, fill, wanted in (
             ("one by one", singles, self._one_by_one, 1),
             (f"{IN_FLIGHT} in flight", singles, self._concurrently, 1),
             ("enqueue_many", plan.jobs, self._many, 2),
         ):
-            rows = [row(item) for item in (what, "drain")[:wanted]]
+            rows = [row(item) for item in (label, "drain")[:wanted]]
             subject = partial(self._fill_then_run, count, fill, wanted, report, name)
             await run_rounds(plan, rows, subject, partial(bare, wanted))
         await run_rounds(plan, [row("sustained")], partial(self._sustained, plan.jobs, report, name), partial(bare, 1))

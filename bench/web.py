@@ -153,16 +153,16 @@ class Load:
             raise BenchmarkError(f"no request was answered: {self.failed[-1:]}")
         return [percentile(elapsed, 0.5) for elapsed in self._latencies_ms.values()]
 
-    async def _request(self, what: str, number: int) -> None:
+    async def _request(self, route: str, number: int) -> None:
         started_at = time.perf_counter()
         try:
             async with asyncio.timeout(REQUEST_S):
-                await self._site.ask(f"{what}/{number}")
+                await self._site.ask(f"{route}/{number}")
         except (OSError, ValueError) as error:
             self.failed.append(f"{type(error).__name__}: {error}")
             return
-        self._latencies_ms[what].append((time.perf_counter() - started_at) * 1e3)
-        if what == "enqueue":
+        self._latencies_ms[route].append((time.perf_counter() - started_at) * 1e3)
+        if route == "enqueue":
             self.accepted.add(number)
 
     @property

@@ -43,12 +43,12 @@ async def measure_all(
                 print_progress(f"round {number + 1} of {plan.repeats}: {system.name}")
                 directory = Path(folder, f"{number}-{system.name.replace(' ', '-')}")
                 directory.mkdir(mode=0o700)
-                turns = results.turns.setdefault(system.name, [])
+                rounds = results.rounds.setdefault(system.name, [])
                 try:
-                    turns.append(await measure_round(system, pythons[system.name], directory, amounts))
+                    rounds.append(await measure_round(system, pythons[system.name], directory, amounts))
                 except BenchmarkError as error:
                     results.fail(system.name, f"round {number + 1}: {error}")
-                    turns.append(None)
+                    rounds.append(None)
                 shutil.rmtree(directory)
         if args.kill_limit:
             await kill_all(systems, pythons, args, Path(folder), results)
@@ -132,8 +132,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     asyncio.run(measure_all(systems, pythons, plan, args, results))
     report.measures.extend(measures(results))
     for system in systems:
-        for turn in results.turns.get(system.name, []) if not system.broker else ():
-            for row, (expected, counted) in turn.counted.items() if turn else ():
+        for round_result in results.rounds.get(system.name, []) if not system.broker else ():
+            for row, (expected, counted) in round_result.counted.items() if round_result else ():
                 report.count(f"{system.name}, {row}", expected, counted)
     print(json.dumps(as_json(results, report), indent=2) if args.json else format_results(results, report))
     zhero_failures = [

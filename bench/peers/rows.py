@@ -104,8 +104,8 @@ async def measure_round(system: System, python: str, folder: Path, amounts: Amou
         )
         starts = await start_delays_ms(deployment, result, START_P50, amounts.starts, "paced", gap_s=amounts.gap_s)
         late = await start_delays_ms(deployment, result, LATE_P50, amounts.later, "later", span_s=amounts.ahead_s)
-        result.early = sum(span < 0 for span in late)
-        late = [max(span, LATE_MIN_MS) for span in late]
+        result.early = sum(delay_ms < 0 for delay_ms in late)
+        late = [max(delay_ms, LATE_MIN_MS) for delay_ms in late]
         for row, spans, share in (
             (START_P50, starts, 0.5),
             (START_P99, starts, 0.99),

@@ -71,14 +71,14 @@ class Results:
     """The results of one run. Each dictionary is keyed by system name.
 
     Attributes:
-        turns: The result of each round, or None for a round that failed.
+        rounds: The result of each round, or None for a round that failed.
         kills: The outcome of the kill trial.
         versions: The installed package versions.
         failed: The reasons why results are missing.
     """
 
     kill_limit_s: float
-    turns: dict[str, list[RoundResult | None]] = field(default_factory=dict[str, list[RoundResult | None]])
+    rounds: dict[str, list[RoundResult | None]] = field(default_factory=dict[str, list[RoundResult | None]])
     kills: dict[str, Outcome] = field(default_factory=dict[str, Outcome])
     versions: dict[str, str] = field(default_factory=dict[str, str])
     failed: dict[str, list[str]] = field(default_factory=dict[str, "list[str]"])
@@ -88,7 +88,10 @@ class Results:
 
     def costs(self, system: str, row: str) -> list[float | None]:
         """Return the cost in each round, or None for a round without a value."""
-        return [None if turn is None else turn.figures.get(row) for turn in self.turns.get(system, [])]
+        return [
+            None if round_result is None else round_result.figures.get(row)
+            for round_result in self.rounds.get(system, [])
+        ]
 
     def pairs(self, row: str, one: str, other: str) -> tuple[list[float], list[float]]:
         """Return the costs of two systems for the rounds in which both have a value."""
@@ -160,7 +163,10 @@ def as_json(results: Results, report: Report) -> dict[str, Any]:
             for item in SYSTEMS
             if item.name in results.versions
         },
-        "early": {name: sum(turn.early for turn in turns if turn) for name, turns in results.turns.items()},
+        "early": {
+            name: sum(round_result.early for round_result in rounds if round_result)
+            for name, rounds in results.rounds.items()
+        },
         "kills": {name: asdict(outcome) for name, outcome in results.kills.items()},
         "kill_limit_s": results.kill_limit_s,
         "goals": [outcome for goal in GOALS if (outcome := evaluate_goal(results, goal))],
@@ -203,7 +209,7 @@ def _row(row: str, shown: Sequence[System], results: Results) -> str | None:
             line += [f"{format_number(times.median)}x", f"{format_number(times.min)}..{format_number(times.max)}"]
         else:
             line += ["", ""]
-        early = sum(turn.early for turn in results.turns[system.name] if turn)
+        early = sum(round_result.early for round_result in results.rounds[system.name] if round_result)
         if row == LATE_P50 and early:
             line[-1] += f"  {early:,} jobs started early"
         rows.append(line)
@@ -223,7 +229,7 @@ def _kills(shown: Sequence[System], results: Results) -> str:
 def _goals(goals: Sequence[dict[str, Any]]) -> str:
     rows = [["goal", "target", "miss threshold", "measured", "min..max", "result", "zhero", "best peer"]]
     for outcome in goals:
-        mark, got = "x" if outcome["times"] else "", outcome["got"]
+        mark, achieved = "x" if outcome["times"] else "", outcome["got"]
         peer = (
             f"{outcome['best_peer']} {format_number(outcome['best_peers'])} {outcome['unit']}"
             if outcome["best_peer"]
@@ -234,8 +240,8 @@ def _goals(goals: Sequence[dict[str, Any]]) -> str:
                 outcome["question"],
                 f"{outcome['goal']:g}{mark}",
                 f"{format_number(outcome['miss'])}{mark}",
-                f"{format_number(got['median'])}{mark}",
-                f"{format_number(got['min'])}..{format_number(got['max'])}",
+                f"{format_number(achieved['median'])}{mark}",
+                f"{format_number(achieved['min'])}..{format_number(achieved['max'])}",
                 outcome["verdict"],
                 f"{format_number(outcome['zhero'])} {outcome['unit']}",
                 peer,

@@ -48,9 +48,9 @@ Trial = Callable[[int, str], Awaitable[list[str]]]
 """A trial: it takes a size and a profile, prints its measurements, and returns the violations."""
 
 
-def print_stats(what: str, values: Sequence[float], unit: str = "s") -> None:
+def print_stats(label: str, values: Sequence[float], unit: str = "s") -> None:
     """Print the median and the maximum of `values`."""
-    print(f"  {what}: median {statistics.median(values):.3f}, worst {max(values):.3f} {unit}, of {len(values)}")
+    print(f"  {label}: median {statistics.median(values):.3f}, worst {max(values):.3f} {unit}, of {len(values)}")
 
 
 def recovery_violations(measured: kills.KillResult) -> list[str]:
@@ -123,7 +123,7 @@ async def shares(size: int, profile: str) -> list[str]:
             result = await distribution.shares(size, workers, full=full, profile=profile)
             name = f"{'/'.join(map(str, workers))} workers, {'full' if full else 'low'} load"
             print_stats(f"{name}: worst ratio to the fair share", [abs(value - 1) + 1 for value in result.values], "")
-            violations += [f"{name}: {what}" for what in bounds_violations(result)]
+            violations += [f"{name}: {violation}" for violation in bounds_violations(result)]
     return violations
 
 

@@ -238,7 +238,7 @@ async def kill_owner_every(gap_s: float, seconds: float, profile: str = "lan") -
         if numbers != list(range(numbers[0], numbers[0] + len(numbers))):
             raise TrialFailed(f"occurrences were skipped: {numbers}")
         firsts = sorted(min(run.at_s for run in runs) for runs in supervisor.logs.runs.values())
-        result.late_s = [max(0.0, later - sooner - 1.0) for sooner, later in itertools.pairwise(firsts)]
+        result.late_s = [max(0.0, later - earlier - 1.0) for earlier, later in itertools.pairwise(firsts)]
         early = [gap for gap in map(float.__sub__, firsts[1:], firsts) if gap < 0.99]
         if early:
             raise TrialFailed(f"occurrences ran too early: {early}")

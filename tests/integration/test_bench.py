@@ -45,9 +45,9 @@ MEMORY = [
 ]
 JOURNAL = [
     *(
-        (f"{level}: {what}", "memory")
+        (f"{level}: {name}", "memory")
         for level in ("process", "power")
-        for what in ("enqueue_many", "enqueue_many and run", "accept, p50", "accept, p99")
+        for name in ("enqueue_many", "enqueue_many and run", "accept, p50", "accept, p99")
     ),
 ]
 DELAYED = [
@@ -62,33 +62,33 @@ DELAYED = [
 STARTUP = [("first job", "bare loop"), ("import zhero", "bare python"), ("first job, journal", "dependencies")]
 BASELINE = [("one process", "function alone"), ("two processes", "one process"), ("bytes alone", "two processes")]
 THROUGHPUT = [
-    (f"{nodes}: {what}", against)
+    (f"{nodes}: {name}", against)
     for nodes, against in (("1 node", "bare loop"), ("2 nodes, backups=1", "bare processes"))
-    for what in ("one by one", "100 in flight", "enqueue_many", "drain", "sustained")
+    for name in ("one by one", "100 in flight", "enqueue_many", "drain", "sustained")
 ]
 
 MEMBERS = [
     ("SIGKILL to dead", "port refuses"),
     ("SIGSTOP to dead", "profile timeouts"),
     *(
-        (f"{what}, {nodes} nodes", against)
+        (f"{name}, {nodes} nodes", against)
         for nodes in (3, 10)
-        for what, against in (("idle traffic", "heartbeats only"), ("idle cpu", "single node"))
-        if what == "idle cpu" or sys.platform == "linux"
+        for name, against in (("idle traffic", "heartbeats only"), ("idle cpu", "single node"))
+        if name == "idle cpu" or sys.platform == "linux"
     ),
     ("convergence, 50 simulated", "3 simulated"),
     ("convergence, 50 simulated", "3 simulated"),
 ]
 LATENCY = [
     *(
-        (f"{place}, {state}: to {what}, {share}", against)
+        (f"{place}, {state}: to {name}, {share}", against)
         for place, against in (
             ("same node", "bare task"),
             ("other process, backups=0", "tcp"),
             ("other process, backups=1", "tcp"),
         )
         for state in ("idle", "half load")
-        for what in ("start", "result")
+        for name in ("start", "result")
         for share in ("p50", "p99")
     ),
     ("lateness, p50", "bare timer"),
@@ -231,7 +231,7 @@ def no_marks() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("found", "wrong"),
+    ("found", "mismatches"),
     [
         ([0, 1, 2], []),
         ([2, 0, 1], []),
@@ -243,7 +243,7 @@ def no_marks() -> Iterator[None]:
 )
 @pytest.mark.parametrize("in_file", [False, True])
 def test_marks_detect_lost_and_duplicate_runs(
-    found: list[int], wrong: list[str], in_file: bool, tmp_path: Path
+    found: list[int], mismatches: list[str], in_file: bool, tmp_path: Path
 ) -> None:
     file = tmp_path / "marks" if in_file else None
     for number in found:
@@ -255,9 +255,9 @@ def test_marks_detect_lost_and_duplicate_runs(
     report = Report("question", {})
     marks = Marks(report, "runs", file)
     marks.verify(3)
-    assert report.mismatches == wrong
+    assert report.mismatches == mismatches
     marks.verify(0)  # The previous check cleared the marks.
-    assert report.mismatches == wrong
+    assert report.mismatches == mismatches
 
 
 def test_waiting_for_missing_runs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

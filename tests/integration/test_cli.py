@@ -173,9 +173,9 @@ class Shell:
 
     def __call__(self, *argv: str, code: int = 0) -> str:
         """Run a command, check its exit code, and return its stdout, or its stderr if stdout is empty."""
-        got = main(argv)
+        exit_code = main(argv)
         output = self._capture.readouterr()
-        assert got == code, output
+        assert exit_code == code, output
         if code:
             assert output.err.startswith("zhero: ")
             assert output.err.count("\n") == 1
@@ -237,22 +237,22 @@ def test_top_reconnects_after_a_kill_and_exits_on_ctrl_c(project: Path) -> None:
 
 
 def test_top_redraws_and_crops_on_a_terminal(project: Path) -> None:
-    ours, theirs = pty.openpty()
+    master_fd, terminal_fd = pty.openpty()
     try:
         with running(project, "--name", "one"):
             env = {**os.environ, "COLUMNS": "30", "LINES": "8"}
             top_process = subprocess.Popen(
-                [sys.executable, "-m", "zhero", "top", "--every", "0.1"], cwd=project, env=env, stdout=theirs
+                [sys.executable, "-m", "zhero", "top", "--every", "0.1"], cwd=project, env=env, stdout=terminal_fd
             )
             shown = b""
             while shown.count(b"\x1b[H") < 3:
-                assert select.select([ours], [], [], PATIENCE_S)[0], shown
-                shown += os.read(ours, 65536)
+                assert select.select([master_fd], [], [], PATIENCE_S)[0], shown
+                shown += os.read(master_fd, 65536)
             top_process.send_signal(signal.SIGINT)
             assert top_process.wait(PATIENCE_S) == 0
     finally:
-        os.close(theirs)
-        os.close(ours)
+        os.close(terminal_fd)
+        os.close(master_fd)
     lines = shown.decode().split("\x1b[H")[1].removesuffix("\x1b[J").split("\r\n")
     assert lines[0].startswith("cluster ")
     assert any(line.startswith("one ") for line in lines)

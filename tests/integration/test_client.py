@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import socket
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -215,13 +216,25 @@ def test_silent_endpoint_raises_not_reached() -> None:
     run_with_timeout(work())
 
 
-def test_unresolvable_endpoint_raises_not_reached() -> None:
+def test_unresolvable_endpoint_raises_not_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    # No lookup may leave this machine. Python's resolver is patched. ZeroMQ then tries the name with the C library's
+    # resolver, which cannot put an empty label into a DNS query and so rejects the name locally.
+    name = "no-such-host..invalid"
+    looked_up: list[str] = []
+
+    def resolve_nothing(host: str, *args: object, **options: object) -> list[object]:
+        looked_up.append(host)
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_nothing)
+
     async def work() -> None:
-        with pytest.raises(NotReached, match=r"no-such-host\.invalid"):
-            async with Client(CLUSTER, ["tcp://no-such-host.invalid:1"], 0.3):
+        with pytest.raises(NotReached, match=re.escape(name)):
+            async with Client(CLUSTER, [f"tcp://{name}:1"], 0.3):
                 pass
 
     run_with_timeout(work())
+    assert set(looked_up) == {name}
 
 
 def test_node_of_another_cluster_rejects_the_client(own_runtime_dir: Path) -> None:
@@ -502,7 +515,7 @@ def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, mon
             job = await client.enqueue("add")
             waiting = asyncio.ensure_future(job.result())
             await until(
-                lambda: sum(isinstance(item, Hello) for item in node.received) > 3 * client_module.GREETINGS_MAX
+                lambda: sum(isinstance(item, Hello) for item in node.received) > 3 * client_module.UNANSWERED_HELLOS_MAX
             )
             assert not waiting.done()
             node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))

@@ -167,23 +167,23 @@ def assert_event_order(lines: Sequence[str]) -> None:
 
 
 def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
-    ours, theirs = pty.openpty()
+    master_fd, terminal_fd = pty.openpty()
     try:
         process = subprocess.Popen(
             [sys.executable, "-m", "zhero.demo", "--limit", "20"],
             cwd=PROJECT,
             env={**os.environ, "TMPDIR": str(tmp_path), "TERM": "xterm", "COLUMNS": "120", "LINES": "40"},
             stdin=subprocess.DEVNULL,
-            stdout=theirs,
-            stderr=theirs,
+            stdout=terminal_fd,
+            stderr=terminal_fd,
         )
     finally:
-        os.close(theirs)
+        os.close(terminal_fd)
     try:
         shown, deadline = b"", time.monotonic() + TIMEOUT_S
-        while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
+        while select.select([master_fd], [], [], max(0, deadline - time.monotonic()))[0]:
             try:
-                data = os.read(ours, 65536)
+                data = os.read(master_fd, 65536)
             except OSError:  # on Linux, reading from a closed terminal raises an error
                 break
             if not data:
@@ -193,7 +193,7 @@ def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
+        os.close(master_fd)
     text = shown.decode()
     assert re.search(r"web-1 .*killed", text)
     assert re.search(r"web-\d .*owner", text)

@@ -312,8 +312,8 @@ def test_task_survives_the_death_of_the_enqueuing_worker(project: Path) -> None:
 def test_management_command_acts_as_a_client(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         ask("enqueue/0")
-        command = "from shop.tasks import add; it = add.enqueue(4)\nimport time\n"
-        command += "while not it.is_finished: time.sleep(0.05); it.refresh()\nprint('got', it.return_value)"
+        command = "from shop.tasks import add; result = add.enqueue(4)\nimport time\n"
+        command += "while not result.is_finished: time.sleep(0.05); result.refresh()\nprint('got', result.return_value)"
         result = subprocess.run(
             [sys.executable, "manage.py", "shell", "-c", command],
             cwd=project,

@@ -31,7 +31,7 @@ def test_options_refer_to_arguments(project):
 @task(unique="customer", sensitive=["card"])
 def charge(customer: Annotated[int, zhero.Limit(running=1)], card):
     raise ValueError(card)
-assert [it.by for it in hub.tasks["__main__.charge"].spec.limits] == ["customer"]
+assert [limit.by for limit in hub.tasks["__main__.charge"].spec.limits] == ["customer"]
 hub.pause_sync("__main__.charge", {"customer": 7})
 first = charge.enqueue(7, "4111-secret")
 assert charge.enqueue(7, card="other").id == first.id
@@ -73,7 +73,7 @@ for failing, kind in ((exits, SystemExit), (hangs, zhero.JobTimedOut), (verbose,
     while result.id not in seen:
         time.sleep(0.01)
     assert seen[result.id][0] == "FAILED"
-assert [it.exception_class for it in ended(tasks.flaky.enqueue()).errors] == [OSError]
+assert [error.exception_class for error in ended(tasks.flaky.enqueue()).errors] == [OSError]
 wrapped = hub.enqueue_sync("shop.tasks.add", {"args": [2], "kwargs": {"b": 3}, "asked": ["default", "default", 0, 1.0]})
 assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
 """
@@ -151,7 +151,7 @@ for wrong in (["shop.tasks.add"], {"shop.tasks.add": 5}):
     with pytest.raises(ImproperlyConfigured, match="must map task paths to options"):
         zhero.django.Backend("default", {"OPTIONS": {"TASKS": wrong}})
 backend = zhero.django.Backend("default", {"OPTIONS": {"enqueue_on_commit": "nodb"}})
-assert [it.id for it in backend.check()] == ["zhero.W002"]
+assert [warning.id for warning in backend.check()] == ["zhero.W002"]
 with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
     backend.enqueue(tasks.add, [1], {})
 """

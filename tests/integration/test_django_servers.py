@@ -73,7 +73,7 @@ def test_workers_run_tasks_without_a_request(project, command):
     count_nodes = (
         "import time, zhero\n"
         "with zhero.Client() as client:\n"
-        "    pids = [it.pid for it in client.status_sync().members]\n"
+        "    pids = [member.pid for member in client.status_sync().members]\n"
         "print(len(pids), len(set(pids)))"
     )
     server = subprocess.Popen([path, *arguments], **popen_options, start_new_session=True)

@@ -127,9 +127,9 @@ from zhero.django.contract import InvalidTask
 assert result.args == ["17"] and result.enqueued_at is not None, result
 unnamed = task.get_backend().get_result(result.id)
 named = [result, task.get_result(result.id), asyncio.run(task.aget_result(result.id))]
-assert all(it.task.func is task.func for it in named)
-for it in (*named, unnamed):
-    assert (it.status, [error.exception_class for error in it.errors]) == ("FAILED", [zhero.JobLost])
+assert all(found.task.func is task.func for found in named)
+for found in (*named, unnamed):
+    assert (found.status, [error.exception_class for error in found.errors]) == ("FAILED", [zhero.JobLost])
 with pytest.raises(InvalidTask, match="lost job"):
     unnamed.task.enqueue()
 """

@@ -47,7 +47,7 @@ def test_job_from_an_old_journal_runs(project, old_environment):
         {**old_environment, **JOURNAL, "ZHERO_WORKERS": "0"},
         "job = tasks.add.enqueue(2, b=3)\nassert 'asked' in node.job_sync(job.id).params\nprint(job.id)",
     )
-    program = f"node.result_sync({job!r}, 30)\nit = tasks.add.get_result({job!r})\nprint(it.args, it.return_value)"
+    program = f"node.result_sync({job!r}, 30)\nresult = tasks.add.get_result({job!r})\nprint(result.args, result.return_value)"
     assert output(project, {**environment(project), **JOURNAL}, program) == "[2] 5"
 
 
@@ -60,8 +60,8 @@ def test_new_jobs_succeed_beside_an_old_node(project, old_environment, new_worke
         program = """
 while len(node.members()) < 2:
     time.sleep(0.05)
-results = [it.enqueue(2, b=3) for it in (tasks.add, soon) for _ in range(10)]
-print({ended(it).return_value for it in results})
+results = [task.enqueue(2, b=3) for task in (tasks.add, soon) for _ in range(10)]
+print({ended(result).return_value for result in results})
 """
         assert output(project, {**environment(project), "ZHERO_WORKERS": new_workers}, program) == "{5}"
     finally:

@@ -80,12 +80,12 @@ def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str
     return code, {finding["what"]: finding for finding in findings["checks"]}
 
 
-def until(capsys: Capture, what: str, word: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
+def until(capsys: Capture, check: str, text: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
     """Repeat `zhero doctor` until the finding about a subject contains the text, or fail after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         code, findings = doctor(capsys, *options)
-        if what in findings and word in findings[what]["found"]:
+        if check in findings and text in findings[check]["found"]:
             return code, findings
         assert time.monotonic() < deadline, findings
         time.sleep(0.05)

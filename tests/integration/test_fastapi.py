@@ -62,13 +62,13 @@ async def greeted(background: BackgroundTasks):
 
 @app.get("/refused")
 async def refused(background: BackgroundTasks):
-    said = []
+    errors = []
     for function in (lambda: None, shutil.rmtree, os.remove, pytest.main):
         try:
             background.add_task(function)
         except zhero.ParamsInvalid as error:
-            said.append(str(error))
-    return said
+            errors.append(str(error))
+    return errors
 
 @app.get("/forged")
 async def forged(node: Node, function: str):

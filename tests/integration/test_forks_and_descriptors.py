@@ -87,7 +87,7 @@ import os, sys, time, zhero
 
 node = zhero.Node([], cluster="fork-test", data_dir=sys.argv[1], profile="fast")
 node.start()
-print(next(it.endpoint for it in node.members() if it.is_me), flush=True)
+print(next(member.endpoint for member in node.members() if member.is_me), flush=True)
 sys.stdin.readline()
 pid = os.fork()
 if pid == 0:
@@ -188,7 +188,7 @@ async def double(number: int) -> int:
 
 async def main() -> None:
     async with zhero.Node([double], name="crowded", cluster="limit-test", profile="fast", bind=ADDRESS) as node:
-        me = next(it for it in node.members() if it.is_me)
+        me = next(member for member in node.members() if member.is_me)
         loop, asked = asyncio.get_running_loop(), asyncio.Queue()
         loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline()))
         print(json.dumps(me.endpoint), flush=True)
@@ -197,7 +197,7 @@ async def main() -> None:
                 open_now = len(os.listdir("/dev/fd"))
             except OSError:  # No descriptor is left for the listing.
                 open_now = LIMIT
-            alive = sorted(it.name for it in node.members() if it.standing == "alive")
+            alive = sorted(member.name for member in node.members() if member.standing == "alive")
             print(json.dumps([time.process_time(), open_now, alive, dict((await node.stats()).dropped)]), flush=True)
 
 asyncio.run(main())
@@ -238,9 +238,9 @@ class LimitedNode:
 
 @pytest.fixture
 def crowded() -> Iterator[LimitedNode]:
-    made = LimitedNode(FREE_COUNT + 10)
-    yield made
-    made.close()
+    created = LimitedNode(FREE_COUNT + 10)
+    yield created
+    created.close()
 
 
 @zhero.task
@@ -250,11 +250,11 @@ async def double(number: int) -> int:
 
 def open_idle_connection(address: tuple[str, int], connections: list[socket.socket]) -> None:
     """Open one more connection that never authenticates, and keep it open."""
-    made = socket.socket()
-    made.setblocking(False)
+    created = socket.socket()
+    created.setblocking(False)
     with contextlib.suppress(BlockingIOError, OSError):
-        made.connect(address)
-    connections.append(made)
+        created.connect(address)
+    connections.append(created)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")

@@ -84,8 +84,8 @@ class Workspace:
         ended: Counter[int] = Counter()
         for file in self.ran.iterdir():
             for text in file.read_text().splitlines():
-                number, _, what = text.partition(" ")
-                (begun if what == "begun" else ended)[int(number)] += 1
+                number, _, event = text.partition(" ")
+                (begun if event == "begun" else ended)[int(number)] += 1
         return begun, ended
 
     def kill(self) -> None:
@@ -97,17 +97,17 @@ class Workspace:
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Workspace]:
+def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Workspace]:
     monkeypatch.delenv("ZHERO_DATA_DIR")
-    made = Workspace(tmp_path)
-    yield made
-    made.kill()
+    created = Workspace(tmp_path)
+    yield created
+    created.kill()
 
 
-async def until(condition: Callable[[], Any], what: str) -> None:
+async def until(condition: Callable[[], Any], failure_message: str) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, failure_message
         await asyncio.sleep(0.05)
 
 
@@ -174,12 +174,12 @@ async def wait_until_drained() -> None:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_killing_all_nodes_under_load_loses_no_job(place: Workspace, seed: int) -> None:
+def test_killing_all_nodes_under_load_loses_no_job(workspace: Workspace, seed: int) -> None:
     rng = random.Random(seed)
 
     async def scenario() -> None:
         for number in range(3):
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(3)
         accepted: dict[str, int] = {}
         feeding = asyncio.ensure_future(feed(accepted, rng))
@@ -191,67 +191,67 @@ def test_killing_all_nodes_under_load_loses_no_job(place: Workspace, seed: int) 
                     await cluster_client.result(id_, timeout=0.5)
                     recorded.add(number)
         await asyncio.sleep(rng.uniform(0.0, 1.0))
-        place.kill()
+        workspace.kill()
         feeding.cancel()
-        before, _ = place.counts()
+        before, _ = workspace.counts()
         order = [0, 1, 2]
         rng.shuffle(order)
         for number in order:
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(3)
         await wait_until_drained()
-        begun, ended = place.counts()
+        begun, ended = workspace.counts()
         assert set(accepted.values()) <= ended.keys()
         assert [number for number in recorded if begun[number] != before[number]] == []
 
     asyncio.run(scenario())
 
 
-def test_backups_take_over_from_node_that_never_restarts(place: Workspace) -> None:
+def test_backups_take_over_from_node_that_never_restarts(workspace: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(3)
-        async with client(place.address(0)) as cluster_client:  # so that node 0 is the primary of these jobs
+        async with client(workspace.address(0)) as cluster_client:  # so that node 0 is the primary of these jobs
             assert cluster_client.welcome.member.name == "node-0"
             jobs = await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.2} for n in range(100)])
             later = await cluster_client.enqueue("note", {"n": 1000}, run_in=3)
         assert len(jobs) == 100
-        place.kill()
+        workspace.kill()
         for number in (1, 2):
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(2)
         async with client() as cluster_client:
             assert await cluster_client.result(later.id, timeout=TIMEOUT_S) == 1000
         await wait_until_drained()
-        _, ended = place.counts()
+        _, ended = workspace.counts()
         assert set(range(100)) <= ended.keys()
 
     asyncio.run(scenario())
 
 
-def test_queued_jobs_survive_a_full_graceful_restart(place: Workspace) -> None:
+def test_queued_jobs_survive_a_full_graceful_restart(workspace: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):
-            place.start(number, data="")  # use the project's default slots
+            workspace.start(number, data="")  # use the project's default slots
         await wait_for_cluster(3)
         async with client() as cluster_client:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.3} for n in range(60)])
             await cluster_client.enqueue("note", {"n": 100}, run_in=2)
-        for process in place.processes:
+        for process in workspace.processes:
             process.send_signal(signal.SIGTERM)
-        assert [process.wait(TIMEOUT_S) for process in place.processes] == [0, 0, 0], [
-            place.log(number) for number in range(3)
+        assert [process.wait(TIMEOUT_S) for process in workspace.processes] == [0, 0, 0], [
+            workspace.log(number) for number in range(3)
         ]
-        before, ended_before = place.counts()
+        before, ended_before = workspace.counts()
         assert before == ended_before  # every started job has finished
         assert len(before) < 60
-        assert len(list((place.folder / ".zhero" / CLUSTER).iterdir())) == 3
+        assert len(list((workspace.folder / ".zhero" / CLUSTER).iterdir())) == 3
         for number in range(3):
-            place.start(number, data="")
+            workspace.start(number, data="")
         await wait_for_cluster(3)
         await wait_until_drained()
-        begun, _ = place.counts()
+        begun, _ = workspace.counts()
         assert begun == Counter({**dict.fromkeys(range(60), 1), 100: 1})
 
     asyncio.run(scenario())
@@ -259,103 +259,103 @@ def test_queued_jobs_survive_a_full_graceful_restart(place: Workspace) -> None:
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["normal", "killed during recovery"])
 def test_one_node_recovers_several_orphaned_journals(
-    place: Workspace, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+    workspace: Workspace, monkeypatch: pytest.MonkeyPatch, is_killed: bool
 ) -> None:
     """Three nodes with unreplicated jobs are killed, and a single node replaces them."""
     monkeypatch.setenv("ZHERO_BACKUPS", "0")
 
     def journals() -> int:
-        return len(list((place.folder / ".zhero" / CLUSTER).glob("*/journal.sqlite")))
+        return len(list((workspace.folder / ".zhero" / CLUSTER).glob("*/journal.sqlite")))
 
     async def scenario() -> None:
         for number in range(3):
-            place.start(number, "--workers", "1", data="")
+            workspace.start(number, "--workers", "1", data="")
         await wait_for_cluster(3)
         async with client() as cluster_client:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 1000} for n in range(3)])
-        await until(lambda: len(place.counts()[0]) == 3, "not every node has started a blocking job")
+        await until(lambda: len(workspace.counts()[0]) == 3, "not every node has started a blocking job")
         for number in range(3):
-            async with client(place.address(number)) as cluster_client:
+            async with client(workspace.address(number)) as cluster_client:
                 await cluster_client.enqueue_many("note", [{"n": 100 * number + n} for n in range(10, 30)])
-        for process in place.processes:
+        for process in workspace.processes:
             process.kill()
             process.wait()
         assert journals() == 3
-        place.start(3, data="")
+        workspace.start(3, data="")
         if is_killed:
-            await until(lambda: "recovering orphaned journal" in place.log(3), place.log(3))
-            place.processes[3].kill()
-            place.processes[3].wait()
-            place.start(4, data="")
+            await until(lambda: "recovering orphaned journal" in workspace.log(3), workspace.log(3))
+            workspace.processes[3].kill()
+            workspace.processes[3].wait()
+            workspace.start(4, data="")
         jobs = {100 * number + n for number in range(3) for n in range(10, 30)}
-        await until(lambda: place.counts()[1].keys() >= jobs, "not all jobs have run")
+        await until(lambda: workspace.counts()[1].keys() >= jobs, "not all jobs have run")
         await until(lambda: journals() == 1, "the orphaned journals were not removed")
-        assert place.counts()[1] == Counter(dict.fromkeys(jobs, 1))
+        assert workspace.counts()[1] == Counter(dict.fromkeys(jobs, 1))
 
     asyncio.run(scenario())
 
 
-def test_last_node_without_journal_reports_lost_jobs(place: Workspace) -> None:
+def test_last_node_without_journal_reports_lost_jobs(workspace: Workspace) -> None:
     async def scenario() -> None:
-        process = place.start(0, "--no-data", "--drain-timeout", "0.5", data="")
+        process = workspace.start(0, "--no-data", "--drain-timeout", "0.5", data="")
         await wait_for_cluster(1)
         async with client() as cluster_client:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 5} for n in range(9)])
         process.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(process.wait, TIMEOUT_S) == 1
-        assert "accepted jobs that were lost at shutdown: 9" in place.log(0)
-        assert not (place.folder / ".zhero").exists()
+        assert "accepted jobs that were lost at shutdown: 9" in workspace.log(0)
+        assert not (workspace.folder / ".zhero").exists()
 
     asyncio.run(scenario())
 
 
 def test_full_shutdown_without_journal_runs_or_counts_every_job(
-    place: Workspace,
+    workspace: Workspace,
 ) -> None:
     async def scenario() -> None:
         for number in range(3):
-            place.start(number, "--no-data", "--drain-timeout", "3", data="")
+            workspace.start(number, "--no-data", "--drain-timeout", "3", data="")
         await wait_for_cluster(3)
         async with client() as cluster_client:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.25} for n in range(300)])
-        for process in place.processes:
+        for process in workspace.processes:
             process.send_signal(signal.SIGTERM)
-        codes = [await asyncio.to_thread(process.wait, TIMEOUT_S) for process in place.processes]
-        logs = [place.log(number) for number in range(3)]
+        codes = [await asyncio.to_thread(process.wait, TIMEOUT_S) for process in workspace.processes]
+        logs = [workspace.log(number) for number in range(3)]
         assert sorted(codes) == [0, 0, 1], logs
         lost_counts = re.findall(r"accepted jobs that were lost at shutdown: (\d+)", "".join(logs))
-        begun, ended = place.counts()
+        begun, ended = workspace.counts()
         assert max(begun.values()) == 1
         assert [len(ended) + int(lost) for lost in lost_counts] == [300], (len(begun), lost_counts)
         last = codes.index(1)
         # the last node kept working
-        assert len((place.ran / str(place.processes[last].pid)).read_text().splitlines()) > 2 * 8 * 2
+        assert len((workspace.ran / str(workspace.processes[last].pid)).read_text().splitlines()) > 2 * 8 * 2
 
     asyncio.run(scenario())
 
 
-def test_data_directory_in_use_is_refused(place: Workspace) -> None:
+def test_data_directory_in_use_is_refused(workspace: Workspace) -> None:
     async def scenario() -> None:
-        place.start(0)
+        workspace.start(0)
         await wait_for_cluster(1)
-        second = place.start(1, data="data-0")
+        second = workspace.start(1, data="data-0")
         assert await asyncio.to_thread(second.wait, TIMEOUT_S) == 1
-        assert "data-0 is in use by process" in place.log(1)
+        assert "data-0 is in use by process" in workspace.log(1)
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("how", ["cut", "flipped"])
-def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Workspace, how: str) -> None:
+def test_damaged_journal_is_logged_and_the_backup_takes_over(workspace: Workspace, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(2)
         async with client() as cluster_client:
             await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.5} for n in range(40)])
-        place.kill()
+        workspace.kill()
         for name in ("journal.sqlite", "journal.sqlite-wal"):
-            file = place.folder / "data-0" / name
+            file = workspace.folder / "data-0" / name
             if how == "cut":
                 with file.open("r+b") as opened:
                     opened.truncate(file.stat().st_size // 3)
@@ -365,11 +365,11 @@ def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Workspace, h
                     data[at] ^= 8
                 file.write_bytes(data)
         for number in range(2):
-            place.start(number)
+            workspace.start(number)
         await wait_for_cluster(2)
         # The backup waits for `solo_after` before it takes over. Until then, no node counts these jobs as queued.
-        await until(lambda: set(range(40)) <= place.counts()[1].keys(), "not all of them have run")
-        assert "is damaged" in place.log(2)
-        assert list((place.folder / "data-0").glob("damaged-*"))
+        await until(lambda: set(range(40)) <= workspace.counts()[1].keys(), "not all of them have run")
+        assert "is damaged" in workspace.log(2)
+        assert list((workspace.folder / "data-0").glob("damaged-*"))
 
     asyncio.run(scenario())

@@ -493,9 +493,9 @@ class RandomOperations:
         rng, node = random.Random(seed), self.node
         often: list[Callable[[], Any]] = [node.start, self.enqueue, self.enqueue, lambda: node.set_tasks([self.task])]
         seldom = [node.stop, self.enter, self.leave_open, self.cancel_start, self.close, self.cancel_close]
-        for turn in range(10):
+        for iteration in range(10):
             with contextlib.suppress(zhero.NodeError, TimeoutError):
-                rng.choice(seldom if rng.random() < turn / 40 else often)()
+                rng.choice(seldom if rng.random() < iteration / 40 else often)()
 
 
 def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def test_missing_redis_prints_install_instructions() -> None:
         timeout=TIMEOUT_S,
         check=False,
     )
-    assert process.returncode == peers.NOT_HERE
+    assert process.returncode == peers.EXIT_UNAVAILABLE
     assert "not measured: redis-server is not on this machine" in process.stderr
     assert "apt-get install redis-server" in process.stderr
 
@@ -123,9 +123,9 @@ def test_failed_peer_installation_is_reported_without_raising(monkeypatch: pytes
 
     results = Results(0)
     celery = next(system for system in SYSTEMS if system.name == "Celery")
-    monkeypatch.setattr(environments, "python_of", lambda least: sys.executable)
+    monkeypatch.setattr(environments, "python_of", lambda min_version: sys.executable)
     monkeypatch.setattr(environments.subprocess, "run", fails)
-    found, _ = peers.usable([celery], tmp_path, results)
+    found, _ = peers.prepare_systems([celery], tmp_path, results)
     assert found == []
     assert results.failed == {"Celery": ["installation failed: ERROR: no network"]}
     assert "Celery: installation failed: ERROR: no network" in format_results(results, Report("question", {}))
@@ -140,11 +140,11 @@ def results_of_two() -> Results:
 
     results = Results(5)
     results.versions = {"zhero": "zhero 1", "zhero alone": "zhero 1", "ardiq": "ardiq 1", "Huey": "huey 1"}
-    results.turns = {
-        "zhero": [turn(10.0), turn(20.0)],
-        "zhero alone": [turn(5.0), turn(10.0)],
-        "ardiq": [turn(200.0), turn(400.0)],
-        "Huey": [turn(50.0), None],
+    results.rounds = {
+        "zhero": [round_result(10.0), round_result(20.0)],
+        "zhero alone": [round_result(5.0), round_result(10.0)],
+        "ardiq": [round_result(200.0), round_result(400.0)],
+        "Huey": [round_result(50.0), None],
     }
     results.kills = {"zhero": Outcome(100, 4, 0, 4, 4, 0.05), "ardiq": Outcome(100, 4, 4, 0, 4, 0.0)}
     return results
@@ -181,10 +181,10 @@ def test_zhero_adapter_completes_a_round(name: str, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
     amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)
     tmp_path.chmod(0o700)
-    turn = asyncio.run(measure_round(system, sys.executable, tmp_path, amounts))
-    assert all(expected == counted for expected, counted in turn.counted.values())
-    assert turn.early == 0
-    assert all(cost > 0 for cost in turn.figures.values())
+    round_result = asyncio.run(measure_round(system, sys.executable, tmp_path, amounts))
+    assert all(expected == counted for expected, counted in round_result.counted.values())
+    assert round_result.early == 0
+    assert all(cost > 0 for cost in round_result.figures.values())
 
 
 def test_closed_deployment_leaves_no_processes(tmp_path: Path) -> None:

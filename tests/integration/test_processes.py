@@ -530,16 +530,19 @@ def test_repeated_pools_leak_no_threads_or_descriptors(module: Path) -> None:
 PARENT = """
 import asyncio, logging, random, sys
 from zhero.codec.values import encode
-from zhero.core.schema.values import Header, JobId, Run
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.values import Header, Run
+from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Backoff, Handler, Source
+from zhero.runtime.execution.handlers import Handler, TaskSource
 
 async def main(module, function, *files):
-    handlers = {"it": Handler("it", "process", print, None, 0, Backoff(), Source(None, module, function, "it"))}
+    source = TaskSource(None, module, function, "task")
+    handlers = {"task": Handler("task", "process", print, None, 0, Backoff(), source)}
     executor = Executor(2, handlers, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger())
     executor.open()
     runs = [encode({"file": file}, "params") for file in files]
-    executor.submit([Run(JobId(n), Header("it"), params, 1, 1, 0, 0) for n, params in enumerate(runs)])
+    executor.submit([Run(JobId(n), Header("task"), params, 1, 1, 0, 0) for n, params in enumerate(runs)])
     await asyncio.sleep(1000)
 
 asyncio.run(main(*sys.argv[1:]))

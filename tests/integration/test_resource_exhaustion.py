@@ -23,7 +23,7 @@ from zhero.core.schema.requests import ClusterStatus, GetStatus
 from zhero.runtime.network.gate import UNAUTHENTICATED_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
-CLUSTER = "strangers-test"
+CLUSTER = "exhaustion-test"
 TIMEOUT_S = 30.0
 CONNECTION_COUNT = 5_000
 IDLE_DESCRIPTOR_COUNT = 200

@@ -20,7 +20,7 @@ from zhero.sentry import Sentry
 class File(Transport):
     def capture_envelope(self, envelope):
         if event := envelope.get_event():
-            kinds = [it["type"] for it in event.get("exception", {}).get("values", [])]
+            kinds = [value["type"] for value in event.get("exception", {}).get("values", [])]
             with open("events", "a") as file:
                 print(json.dumps([event.get("tags", {}).get("zhero.task"), kinds, os.getpid()]), file=file)
 

@@ -153,8 +153,8 @@ def test_multiprocessing_child_drains_its_node_at_exit(method: str, tmp_path: Pa
     (tmp_path / "worker.py").write_text(START + "def work():\n    node.start(); enqueue(invoice, 1, 2, 3)\n")
     program = f"""
 import worker
-it = multiprocessing.get_context("{method}").Process(target=worker.work)
-it.start(); it.join(); sys.exit(it.exitcode)
+child = multiprocessing.get_context("{method}").Process(target=worker.work)
+child.start(); child.join(); sys.exit(child.exitcode)
 """
     result = run_program(tmp_path, program)
     assert (result.returncode, result.stderr) == (0, "")

@@ -60,7 +60,9 @@ def make_engine(request, tmp_path):
         url = f"sqlite{'+aiosqlite' if is_async else ''}:///{tmp_path}/db"
         engine = create(url, poolclass=NullPool, connect_args={"isolation_level": None})
         # By default the SQLite driver begins transactions too late for savepoints.
-        event.listen(getattr(engine, "sync_engine", engine), "begin", lambda it: it.exec_driver_sql("BEGIN"))
+        event.listen(
+            getattr(engine, "sync_engine", engine), "begin", lambda connection: connection.exec_driver_sql("BEGIN")
+        )
         return engine
 
     Base.metadata.create_all(make())

@@ -164,13 +164,15 @@ async def test_annotated_values_round_trip(executor: str) -> None:
         for (kind, container, _), task in combinations.items():
             value = CONTAINERS[container][1](VALUES[kind][1])
             inline = task.run(value)
-            ways = {
+            enqueue_methods = {
                 "inline": await inline if executor == "async" else inline,
                 "queued": await (await task.enqueue(value)).result(TIMEOUT_S),
                 "by name": await (await node.enqueue(task.name, {"value": value})).result(TIMEOUT_S),
             }
             wrong += [
-                f"{kind}, {container}, {way}: {got}" for way, got in ways.items() if got != (describe(value), value)
+                f"{kind}, {container}, {method}: {result}"
+                for method, result in enqueue_methods.items()
+                if result != (describe(value), value)
             ]
         assert not wrong, "\n".join(wrong)
 
@@ -195,18 +197,18 @@ async def test_unannotated_value_arrives_equal_or_is_rejected(kind: str) -> None
     value = VALUES[kind][1]
     async with zhero.Node(tasks=[unannotated, of_anything]) as node:
         for task in (unannotated, of_anything):
-            ways = (
+            enqueue_methods = (
                 lambda task=task: task.run([value]),
                 lambda task=task: task.enqueue([value]),
                 lambda task=task: node.enqueue(task.name, {"value": [value]}),
             )
-            for way in ways:
+            for method in enqueue_methods:
                 if kind in REFUSED:
                     with pytest.raises(zhero.ParamsInvalid, match=r"params\['value'\]\[0\].* annotations name them"):
-                        await way()
+                        await method()
                 else:
-                    got = await way()
-                    assert (await got.result(TIMEOUT_S) if isinstance(got, zhero.Job) else got) == [value]
+                    result = await method()
+                    assert (await result.result(TIMEOUT_S) if isinstance(result, zhero.Job) else result) == [value]
 
 
 @zhero.task(retries=3)

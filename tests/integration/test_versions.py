@@ -61,7 +61,7 @@ async def main() -> None:
     async with zhero.Node([double], cluster="versions-test", name="other", profile="fast", solo_after=0.5) as node:
         members = 0
         while True:
-            found = sum(it.standing == "alive" for it in node.members())
+            found = sum(member.standing == "alive" for member in node.members())
             if found != members:
                 members = found
                 print(f"members {members}", flush=True)

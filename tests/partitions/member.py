@@ -43,10 +43,10 @@ def report(*values: object) -> None:
         pass
 
 
-def note(what: str, **more: object) -> None:
+def note(event: str, **more: object) -> None:
     """Append one line to the record, in a single write."""
     context = zhero.current()
-    line = {"what": what, "at_s": time.monotonic(), "node": _name, "task": context.task, "job": context.job_id}
+    line = {"what": event, "at_s": time.monotonic(), "node": _name, "task": context.task, "job": context.job_id}
     line |= {"token": context.token, "number": context.number, **more}
     os.write(_record, json.dumps(line).encode() + b"\n")
 

@@ -48,15 +48,15 @@ async def isolated(lab: Lab, rng: Random, span_s: float) -> str:
 async def one_way(lab: Lab, rng: Random, span_s: float) -> str:
     """Cut one direction only: from one node to another, from one node to all, or from all to one node."""
     one, *others = rng.sample(lab.names, len(lab.names))
-    how = rng.choice(("to one", "mute", "deaf"))
-    if how == "to one":
+    variant = rng.choice(("to one", "mute", "deaf"))
+    if variant == "to one":
         lab.cut([(one, others[0])])
-    elif how == "mute":
+    elif variant == "mute":
         lab.cut((one, other) for other in others)
     else:
         lab.cut((other, one) for other in others)
     await asyncio.sleep(span_s)
-    return f"{one} -> {others[0]}" if how == "to one" else f"{one} {how}"
+    return f"{one} -> {others[0]}" if variant == "to one" else f"{one} {variant}"
 
 
 async def bridge(lab: Lab, rng: Random, span_s: float) -> str:

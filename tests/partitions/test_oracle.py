@@ -12,7 +12,7 @@ from .oracle import Observations, Run, check, unfinished
 from .shapes import between
 
 NAMES = ["n1", "n2", "n3"]
-ROUND = 1_760_000_000
+FIRST_OCCURRENCE = 1_760_000_000
 
 
 def call(outcome: str = "accepted", **overrides: Any) -> dict[str, Any]:
@@ -29,20 +29,20 @@ def call(outcome: str = "accepted", **overrides: Any) -> dict[str, Any]:
 
 
 def run(node: str = "n1", began_s: float = 10.2, ended_s: float = 10.3, **overrides: Any) -> Run:
-    fields = {"task": "work", "job": "j7", "number": 7, "round": 0, "token": (1, 1), **overrides}
+    fields = {"task": "work", "job": "j7", "number": 7, "occurrence": 0, "token": (1, 1), **overrides}
     return Run(node=node, began_s=began_s, ended_s=ended_s, **fields)
 
 
 def ring(number: int, began_s: float, node: str = "n1") -> Run:
-    return run(node, began_s, began_s + 0.05, task="ring", job=f"r{number}", number=0, round=ROUND + number)
+    return run(
+        node, began_s, began_s + 0.05, task="ring", job=f"r{number}", number=0, occurrence=FIRST_OCCURRENCE + number
+    )
 
 
 def observed(*calls: dict[str, Any], **overrides: Any) -> Observations:
     observations = Observations(calls=list(calls), started_calls={call["n"] for call in calls}, names=list(NAMES))
     observations.backups["n1"] = [(1.0, "own", ["n2"])]
-    for name, value in overrides.items():
-        setattr(observations, name, value)
-    return observations
+    return replace(observations, **overrides)
 
 
 SPLIT = [Cut(frozenset(between(["n1", "n2"], ["n3"])), 9.0, 12.0)]
@@ -79,20 +79,20 @@ def test_each_violated_guarantee_is_detected(observations: Observations, runs: l
 
 
 def test_partition_exempts_only_jobs_whose_nodes_it_separates() -> None:
-    to_the_other_side = observed(call(), cuts=SPLIT, one=[12.5])
+    to_the_other_side = observed(call(), cuts=SPLIT, converged_at=[12.5])
     to_the_other_side.backups["n1"] = [(1.0, "own", ["n3"])]
     assert check(to_the_other_side, REPEATED) == []
-    assert guarantees(check(observed(call(), cuts=SPLIT, one=[12.5]), REPEATED)) == ["P2"]
+    assert guarantees(check(observed(call(), cuts=SPLIT, converged_at=[12.5]), REPEATED)) == ["P2"]
 
 
 def test_partition_exemption_ends_when_cluster_converges() -> None:
     late = [run("n3", 13.0, 13.1), run("n1", 13.5, 13.6, token=(1, 2))]
-    assert check(observed(call(asked_s=12.2), cuts=SPLIT, one=[11.0, 14.0]), late) == []
-    assert guarantees(check(observed(call(asked_s=12.7), cuts=SPLIT, one=[12.5]), late)) == ["P2"]
+    assert check(observed(call(asked_s=12.2), cuts=SPLIT, converged_at=[11.0, 14.0]), late) == []
+    assert guarantees(check(observed(call(asked_s=12.7), cuts=SPLIT, converged_at=[12.5]), late)) == ["P2"]
 
 
 def test_backup_added_after_healing_does_not_exempt_repeat() -> None:
-    observations = observed(call(asked_s=11.0), cuts=SPLIT, one=[12.5])
+    observations = observed(call(asked_s=11.0), cuts=SPLIT, converged_at=[12.5])
     observations.backups["n1"].append((12.1, "own", ["n3"]))
     going_on = [run("n1", 11.5, 0.0), run("n2", 12.4, 12.6, token=(1, 2))]
     assert guarantees(check(observations, going_on)) == ["P2"]
@@ -108,7 +108,7 @@ def test_repeat_is_exempt_if_worker_was_killed_during_run() -> None:
 
 def test_schedule_restarted_in_partition_may_skip_numbers_not_time() -> None:
     before = [ring(number, 1.05 * number) for number in range(1, 9)]
-    apart = observed(cuts=SPLIT, one=[12.5])
+    apart = observed(cuts=SPLIT, converged_at=[12.5])
     assert check(apart, [*before, ring(11, 11.5, "n3")]) == []
     assert guarantees(check(apart, [*before, ring(13, 11.5, "n3")])) == ["P4"]
     assert guarantees(check(observed(), [*before, ring(11, 11.5, "n3")])) == ["P4"]

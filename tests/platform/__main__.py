@@ -49,7 +49,7 @@ def parse_arguments():
     add("--env", type=variable, action="append", default=[], metavar="NAME=VALUE", help="set in all instances")
     add("--keep", type=Path, metavar="DIR", help="keep the logs of all runs here; default: only those of failed runs")
     options = parser.parse_args()
-    options.scenarios = [name for it in options.scenarios for name in GROUPS.get(it, [it])]
+    options.scenarios = [name for group in options.scenarios for name in GROUPS.get(group, [group])]
     if unknown := [name for name in options.scenarios if name not in SCENARIOS]:
         parser.error(f"unknown scenario {unknown[0]}; --list shows them all")
     return options
@@ -58,8 +58,8 @@ def parse_arguments():
 def describe_scenarios():
     for name, scenario in SCENARIOS.items():
         print(f"{name} ({scenario.server}; {' or '.join(scenario.platforms)})\n    {scenario.act.__doc__}")
-        for cause in dict.fromkeys(it.cause for it in scenario.known):
-            kinds = dict.fromkeys(it.kind for it in scenario.known if it.cause == cause)
+        for cause in dict.fromkeys(problem.cause for problem in scenario.known):
+            kinds = dict.fromkeys(problem.kind for problem in scenario.known if problem.cause == cause)
             print(f"    known ({', '.join(kinds)}): {cause}")
 
 

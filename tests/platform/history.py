@@ -57,9 +57,9 @@ class History:
     def __init__(self, events, output=None):
         self.output = output or {}
         self._events = defaultdict(list)
-        for event in sorted(events, key=lambda it: it.at):
+        for event in sorted(events, key=lambda event: event.at):
             self._events[event.event].append(event)
-        runs = {it.run: Run(it.task, it.key, it.process, it.at, vars(it)) for it in self["start"]}
+        runs = {event.run: Run(event.task, event.key, event.process, event.at, vars(event)) for event in self["start"]}
         for event in self["end"]:
             run = runs[event.run]
             run.end, run.outcome, run.error = event.at, event.outcome, getattr(event, "error", "")

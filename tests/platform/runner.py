@@ -27,10 +27,10 @@ def run(name, *, server=None, platform=None, variables=(), keep=None):
     """
     scenario = SCENARIOS[name]
     server = server or scenario.server
-    usable = [it for it in scenario.platforms if platform in (None, it)]
+    usable = [candidate for candidate in scenario.platforms if platform in (None, candidate)]
     if reason := _reason_to_skip(scenario, server, usable):
         return Verdict(name, skipped=reason)
-    platform = next(it for it in usable if it == "host" or not pods_unavailable())
+    platform = next(candidate for candidate in usable if candidate == "host" or not pods_unavailable())
     title = f"{name} ({server}, {platform})"
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="zhero-", ignore_cleanup_errors=True) as folder:
@@ -45,7 +45,7 @@ def run(name, *, server=None, platform=None, variables=(), keep=None):
                 keep.mkdir(parents=True, exist_ok=True)
             verdict.logs = Path(tempfile.mkdtemp(prefix=f"platform-{name}-", dir=keep))
             shutil.copytree(logs, verdict.logs, dirs_exist_ok=True)
-            (verdict.logs / "findings.txt").write_text("".join(f"{it}\n" for it in verdict.findings))
+            (verdict.logs / "findings.txt").write_text("".join(f"{finding}\n" for finding in verdict.findings))
     verdict.duration_s = time.monotonic() - started
     return verdict
 

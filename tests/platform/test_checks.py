@@ -38,7 +38,7 @@ def state(stored=(), dead=()):
 
 
 def ticks(*times):
-    runs = [it for at in times for it in run(str(at), at, task="tick", length_s=0.01)]
+    runs = [entry for at in times for entry in run(str(at), at, task="tick", length_s=0.01)]
     return event("schedule", 0, task="tick", pause_s=1) + runs
 
 
@@ -74,7 +74,7 @@ FAULTY = {
     "checkpoint goes back": ("checkpoint", SAVED + run(at=9, process="b", resumed_from=6)),
     "runs overlap": ("limit", run("1", **ONE) + run("2", 2.4, "b", **ONE)),
     "runs overlap in a deploy": ("limit", run(length_s=9, **ONE) + stop(3) + run("2", 8, "b", **ONE)),
-    "starts come too fast": ("rate", [it for n in range(6) for it in run(str(n), 2 + n / 100, rate=2)]),
+    "starts come too fast": ("rate", [entry for n in range(6) for entry in run(str(n), 2 + n / 100, rate=2)]),
     "later job overtakes": ("order", IN_ORDER + run("2", 2) + run("1", 3)),
     "schedule stops": ("missed", ticks(1, 2)),
     "schedule has a gap": ("missed", ticks(1, 100.5)),
@@ -107,7 +107,7 @@ SOUND = {
     "child of a frozen node starts late": (
         accepted() + fault(2, duration_s=12) + run(at=19, in_child=True) + run(at=20, process="b", in_child=True)
     ),
-    "late starts bunch up": [it for n, at in enumerate((4, 4, 4, 4, 4, 4.5)) for it in run(str(n), at, rate=2)],
+    "late starts bunch up": [entry for n, at in enumerate((4, 4, 4, 4, 4, 4.5)) for entry in run(str(n), at, rate=2)],
     "concurrent jobs have no order": (
         accepted("1", 1, in_order=True) + accepted("2", 1.005, in_order=True) + run("2", 2) + run("1", 3)
     ),
@@ -121,7 +121,7 @@ SOUND = {
 def verdict_of(tmp_path):
     def verdict_of(events, known=(), output=""):
         frame = event("begin", 0) + accepted(task="other") + run(task="other") + event("load_ended", 100) + state()
-        (tmp_path / "events.jsonl").write_text("".join(json.dumps(it) + "\n" for it in frame + events))
+        (tmp_path / "events.jsonl").write_text("".join(json.dumps(entry) + "\n" for entry in frame + events))
         (tmp_path / "web1.out").write_text(output)
         return judge("test", replace(SCENARIOS["steady"], known=known), "host", tmp_path)
 
@@ -132,7 +132,7 @@ def verdict_of(tmp_path):
 def test_fault_is_found(verdict_of, name):
     kind, events = FAULTY[name]
     verdict = verdict_of(events)
-    assert (verdict.status, [it.kind for it in verdict.findings]) == ("FAIL", [kind])
+    assert (verdict.status, [finding.kind for finding in verdict.findings]) == ("FAIL", [kind])
 
 
 @pytest.mark.parametrize("name", SOUND)
@@ -143,7 +143,7 @@ def test_sound_history_passes(verdict_of, name):
 
 def test_traceback_in_server_output_is_an_alarm(verdict_of):
     output = 'Exception in thread x:\nTraceback (most recent call last):\n  File "x.py", line 1\nKeyError: 1\n'
-    assert [it.text for it in verdict_of([], output=output).findings] == [
+    assert [finding.text for finding in verdict_of([], output=output).findings] == [
         "traceback in the output of web1: KeyError: 1"
     ]
 
@@ -152,7 +152,10 @@ def test_known_failure_hides_nothing_else(verdict_of):
     known = (Known("lost", "a reason", r"^job 1 "),)
     assert verdict_of(accepted("1"), known).status == "KNOWN"
     verdict = verdict_of(accepted("1") + accepted("2") + run(outcome="failed") + run(at=5, outcome="failed"), known)
-    assert [(it.kind, it.text.split()[1]) for it in verdict.findings] == [("lost", "2"), ("repeated", "1")]
+    assert [(finding.kind, finding.text.split()[1]) for finding in verdict.findings] == [
+        ("lost", "2"),
+        ("repeated", "1"),
+    ]
 
 
 def test_run_without_evidence_fails(tmp_path):
@@ -164,7 +167,7 @@ def test_reader_waits_for_the_end_of_a_line(tmp_path):
     file = tmp_path / "events.jsonl"
     file.write_text('{"at": 1}\n{"at"')
     reader = EventReader(file)
-    assert [it.at for it in reader.read()] == [1]
+    assert [entry.at for entry in reader.read()] == [1]
     with file.open("a") as stream:
         stream.write(": 2}\n")
-    assert [it.at for it in reader.read()] == [1, 2]
+    assert [entry.at for entry in reader.read()] == [1, 2]

@@ -23,8 +23,8 @@ def test_checker_finds_faults_patched_into_the_product(tmp_path):
     verdict = run("blue-green", platform="host", variables=[breakages], keep=tmp_path)
     if verdict.skipped:
         pytest.skip(verdict.skipped)
-    found = {it.kind for it in verdict.findings}
+    found = {finding.kind for finding in verdict.findings}
     assert found >= {"lost", "repeated", "limit", "rate", "dead-letter", "alarm"}, str(verdict)
-    assert any(it.kind == "alarm" and it.text.startswith("! member declared dead") for it in verdict.findings), str(
-        verdict
-    )
+    assert any(
+        finding.kind == "alarm" and finding.text.startswith("! member declared dead") for finding in verdict.findings
+    ), str(verdict)

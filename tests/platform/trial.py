@@ -28,7 +28,7 @@ NO_PROGRESS_S = 25.0
 def wait_for_one_cluster(cluster):
     def is_joined():
         members = cluster.ask("members") or ()
-        return len(members) >= sum(it.workers for it in cluster.live())
+        return len(members) >= sum(instance.workers for instance in cluster.live())
 
     if not cluster.server.startswith("django"):  # Django's API does not show the members
         wait_for("all nodes to join one cluster", is_joined)
@@ -71,7 +71,7 @@ def main(name, platform_name, server, folder, *variables):
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     scenario, folder = SCENARIOS[name], Path(folder)
     platform = Pods(folder, scenario.dns_delay_s, scenario.round_trip_ms) if platform_name == "pods" else Host(folder)
-    env = scenario.env | dict(it.split("=", 1) for it in variables)
+    env = scenario.env | dict(assignment.split("=", 1) for assignment in variables)
     cluster = Cluster(folder, platform, server, scenario.drain_s, env)
     try:
         perform(scenario, cluster)

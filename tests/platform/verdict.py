@@ -32,13 +32,17 @@ class Verdict:
     def __str__(self):
         if self.skipped:
             return f"SKIP  {self.title}: {self.skipped}"
-        counts = Counter(it.kind for it in self.findings)
+        counts = Counter(finding.kind for finding in self.findings)
         summary = [f"{self.accepted} jobs", f"{self.duration_s:.0f} s", *(f"{n} {kind}" for kind, n in counts.items())]
         lines = [f"{self.status:5} {self.title}: {', '.join(summary)}"]
         for kind in counts:
-            for it in [it for it in self.findings if it.kind == kind][:EXAMPLES_COUNT]:
-                lines.append(f"        {kind} at {it.at - self.began:.1f} s {it.process}: {it.text[:300]}")
-        lines += [f"        known, {len(found)} {it.kind}: {it.cause}" for it, found in self.known.items()]
+            for finding in [finding for finding in self.findings if finding.kind == kind][:EXAMPLES_COUNT]:
+                lines.append(
+                    f"        {kind} at {finding.at - self.began:.1f} s {finding.process}: {finding.text[:300]}"
+                )
+        lines += [
+            f"        known, {len(found)} {problem.kind}: {problem.cause}" for problem, found in self.known.items()
+        ]
         if self.logs:
             lines.append(f"        logs: {self.logs}")
         return "\n".join(lines)
@@ -55,6 +59,6 @@ def judge(title, scenario, platform, logs):
     known = scenario.known + (ON_PODS if platform == "pods" else ())
     groups = defaultdict(list)
     for finding in findings:
-        groups[next((it for it in known if it.covers(finding, history)), None)].append(finding)
+        groups[next((problem for problem in known if problem.covers(finding, history)), None)].append(finding)
     unexplained = groups.pop(None, [])
     return Verdict(title, findings=unexplained, known=dict(groups), accepted=len(history.accepted), began=began)

@@ -21,4 +21,5 @@ CHECKS = (
 
 def check(history, expectations):
     """Run all checks and return their findings, oldest first."""
-    return sorted((finding for it in CHECKS for finding in it(history, expectations)), key=lambda it: it.at)
+    findings = [finding for run_check in CHECKS for finding in run_check(history, expectations)]
+    return sorted(findings, key=lambda finding: finding.at)

@@ -8,7 +8,7 @@ CLOCK_SLACK_S = 0.25
 
 def outstanding(history):
     """Yield job and `accepted` event for each job that must run and has not finished."""
-    withdrawn = {(it.task, it.key) for it in history["cancelling"]}
+    withdrawn = {(event.task, event.key) for event in history["cancelling"]}
     for job, event in history.accepted.items():
         if event.expect == "run" and job not in withdrawn and not history.is_done(job):
             yield job, event
@@ -33,7 +33,7 @@ def lost_jobs(history, expectations):
 
 
 def repeated_jobs(history, expectations):
-    scheduled = {it.task for it in history["schedule"] + history["cron"]}
+    scheduled = {event.task for event in history["schedule"] + history["cron"]}
     for (task, key), runs in history.runs_of.items():
         counted = [run for run in runs if not history.may_repeat(run)]
         for run in counted[1:]:
@@ -53,8 +53,8 @@ def dead_letters(history, expectations):
 
 
 def forbidden_runs(history, expectations):
-    cancelled = {(it.task, it.key): it.at for it in history["cancelled"]}
-    paused = {it.task: it.at for it in history["paused"]}
+    cancelled = {(event.task, event.key): event.at for event in history["cancelled"]}
+    paused = {event.task: event.at for event in history["paused"]}
     for run in history.runs:
         event = history.accepted.get(run.job)
         name = f"{run.task} {run.key}"
@@ -71,7 +71,11 @@ def lost_checkpoints(history, expectations):
     for run in history.runs:
         if "resumed_from" in run.rules:
             # A frozen process may record a save after the job has restarted elsewhere, so only earlier ones count.
-            saved = [it.checkpoint for it in history["saved"] if (it.task, it.key) == run.job and it.at < run.start]
+            saved = [
+                event.checkpoint
+                for event in history["saved"]
+                if (event.task, event.key) == run.job and event.at < run.start
+            ]
             if saved and run.rules["resumed_from"] < saved[-1]:
                 text = f"{run.task} {run.key} resumed from {run.rules['resumed_from']} after it had saved {saved[-1]}"
                 yield Finding("checkpoint", text, run.start, run.process)

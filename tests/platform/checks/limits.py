@@ -14,11 +14,11 @@ def concurrency(history, expectations):
     active = defaultdict(list)
     for run in history.runs:
         if "limit" in run.rules and run.end != inf and not history.hit_by_fault(run):
-            name, most = run.rules["limit"]
+            name, limit = run.rules["limit"]
             active[name] = [other for other in active[name] if other.end > run.start] + [run]
-            if len(active[name]) > most:
-                where = ", ".join(f"{it.key} on {it.process}" for it in active[name])
-                text = f"{name}: {len(active[name])} runs at once, limit {most}: {where}"
+            if len(active[name]) > limit:
+                where = ", ".join(f"{active_run.key} on {active_run.process}" for active_run in active[name])
+                text = f"{name}: {len(active[name])} runs at once, limit {limit}: {where}"
                 yield Finding("limit", text, run.start, active[name][0].process)
 
 

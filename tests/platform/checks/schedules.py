@@ -10,13 +10,13 @@ REMOVAL_S = 5.0
 
 def stalled(history):
     """Return the schedules that have not run since the load ended."""
-    removed = {it.task for it in history["unscheduled"]}
+    removed = {event.task for event in history["unscheduled"]}
     alive = {run.task for run in history.runs if run.start > history.time_of("load_ended")}
-    return [it.task for it in history["schedule"] if it.task not in removed | alive]
+    return [event.task for event in history["schedule"] if event.task not in removed | alive]
 
 
 def periodic_runs(history, expectations):
-    removed = {it.task: it.at for it in history["unscheduled"]}
+    removed = {event.task: event.at for event in history["unscheduled"]}
     stopped = stalled(history)
     for schedule in history["schedule"]:
         task = schedule.task

@@ -49,19 +49,19 @@ class Cluster:
 
     def events(self, kind=None):
         with self._lock:
-            return [it for it in self._reader.read() if kind in (None, it.event)]
+            return [event for event in self._reader.read() if kind in (None, event.event)]
 
     # Looking at the instances
 
     def live(self, role=None):
         """Return the instances that have not been stopped or killed, oldest first."""
         roles = [role] if role else ["web", "worker"]
-        return [it for it in self.instances if it.role in roles and not it.retired]
+        return [instance for instance in self.instances if instance.role in roles and not instance.retired]
 
     def processes(self, *instances):
         """Return the `up` events of all server processes that these instances have had."""
-        names = {it.name for it in instances}
-        return [it for it in self.events("up") if it.instance in names]
+        names = {instance.name for instance in instances}
+        return [event for event in self.events("up") if event.instance in names]
 
     def is_ready(self, instance):
         """Probe the instance, and add it to the load balancer once all its workers are up and it replies."""
@@ -74,8 +74,8 @@ class Cluster:
 
     def pick(self, avoid=None):
         """Choose the instance for a request, as a load balancer would. Return None if none is ready."""
-        ready = [it for it in self.live("web") if it.routable]
-        return random.choice([it for it in ready if it is not avoid] or ready or [None])
+        ready = [instance for instance in self.live("web") if instance.routable]
+        return random.choice([instance for instance in ready if instance is not avoid] or ready or [None])
 
     def ask(self, name):
         """Send one request to any instance. Return None if it fails."""
@@ -86,7 +86,7 @@ class Cluster:
     def owner(self):
         """Return the instance whose node owns the delayed queue."""
         name = wait_for("an owner", lambda: self.ask("owner"))
-        return next(it for it in self.instances if name.rpartition("-")[0] == it.name)
+        return next(instance for instance in self.instances if name.rpartition("-")[0] == instance.name)
 
     # Starting
 
@@ -98,7 +98,7 @@ class Cluster:
         name = f"{label or role}{number}"
         placement = self.platform.place(number, name, role, volume)
         instance = Instance(name, role, program, workers if program.has_workers else 1, placement, options)
-        words = program.arguments.format(host=placement.host, port=placement.port, workers=workers).split()
+        command = program.arguments.format(host=placement.host, port=placement.port, workers=workers).split()
         logs = self._file.parent
         environment = {
             "PATH": os.environ.get("PATH", ""),
@@ -112,7 +112,7 @@ class Cluster:
             "SHOP_LOG": str(logs / f"{name}.log"),
             "ZHERO_DRAIN_TIMEOUT": str(self._drain_s),
         }
-        instance.start([sys.executable, *words, *arguments], environment | self._env | env, logs / f"{name}.out")
+        instance.start([sys.executable, *command, *arguments], environment | self._env | env, logs / f"{name}.out")
         self.instances.append(instance)
         return instance
 
@@ -121,14 +121,14 @@ class Cluster:
         return self.wait_ready([self.launch(role, **options) for _ in range(count)])
 
     def wait_ready(self, instances):
-        names = ", ".join(it.name for it in instances)
-        wait_for(f"{names} to become ready", lambda: all([self.is_ready(it) for it in instances]))  # noqa: C419
+        names = ", ".join(instance.name for instance in instances)
+        wait_for(f"{names} to become ready", lambda: all([self.is_ready(instance) for instance in instances]))  # noqa: C419
         return instances
 
     # Stopping gracefully
 
     def announce_stop(self, processes):
-        self.record("stop", processes=[it.process for it in processes], drain_s=self._drain_s)
+        self.record("stop", processes=[event.process for event in processes], drain_s=self._drain_s)
 
     def terminate(self, instances):
         """Begin a graceful stop of the instances, and return at once."""
@@ -165,12 +165,12 @@ class Cluster:
         self.announce_stop(old)
         instance.signal_server(signal.SIGHUP)
         wait_for("new workers", lambda: len(self.processes(instance)) >= len(old) + instance.workers)
-        wait_for("the old workers to exit", lambda: not {it.pid for it in old} & set(instance.pids()))
+        wait_for("the old workers to exit", lambda: not {event.pid for event in old} & set(instance.pids()))
 
     # Faults
 
     def announce_fault(self, processes, duration_s=0.0):
-        self.record("fault", processes=[it.process for it in processes], duration_s=duration_s)
+        self.record("fault", processes=[event.process for event in processes], duration_s=duration_s)
 
     def kill(self, instances):
         """Kill all processes of the instances. Their peers see the connections close."""
@@ -192,7 +192,7 @@ class Cluster:
     def kill_worker(self, instance):
         """Kill the oldest worker and wait for its replacement. Only for instances on the host."""
         before, pids = self.processes(instance), instance.pids()
-        victim = next(it for it in before if it.pid in pids)
+        victim = next(event for event in before if event.pid in pids)
         self.announce_fault([victim])
         os.kill(victim.pid, signal.SIGKILL)
         wait_for("a new worker", lambda: len(self.processes(instance)) > len(before))

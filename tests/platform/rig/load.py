@@ -30,7 +30,12 @@ class Load:
         self._ended.set()
 
         def is_idle():
-            hanging = {thread for it in self._cluster.instances if it.retired for thread in it.requests.copy()}
+            hanging = {
+                thread
+                for instance in self._cluster.instances
+                if instance.retired
+                for thread in instance.requests.copy()
+            }
             return not any(thread.is_alive() and thread not in hanging for thread in self._threads)
 
         wait_for("the last requests", is_idle)

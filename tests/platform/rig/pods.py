@@ -57,7 +57,7 @@ def _mac(number):
 def _neighbours(device, own):
     """Return static ARP entries, so that not even "no route to host" reveals that a pod is gone."""
     numbers = {GATEWAY, *range(1, PODS_MAX_COUNT + 1)} - {own}
-    return [f"neigh add {_address(it)} lladdr {_mac(it)} dev {device}" for it in numbers]
+    return [f"neigh add {_address(number)} lladdr {_mac(number)} dev {device}" for number in numbers]
 
 
 @dataclass
@@ -154,8 +154,12 @@ class Pods:
         # The file is mounted into the pods, so it is overwritten in place, in one write of constant length.
         with (self._folder / "hosts").open("r+b", buffering=0) as file:
             while not self._closed.wait(0.2):
-                then = min(time.monotonic() - self._dns_delay_s, self._frozen_at)
-                known = [address for address, it in self._records.copy().items() if it.created < then < it.deleted]
+                visible_at = min(time.monotonic() - self._dns_delay_s, self._frozen_at)
+                known = [
+                    address
+                    for address, record in self._records.copy().items()
+                    if record.created < visible_at < record.deleted
+                ]
                 random.shuffle(known)
                 text = "127.0.0.1 localhost\n" + "".join(f"{address} jobs\n" for address in known)
                 os.pwrite(file.fileno(), text.ljust(HOSTS_BYTES, "\n").encode(), 0)

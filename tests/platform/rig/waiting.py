@@ -18,9 +18,9 @@ def holds_within(limit_s, condition):
     return value
 
 
-def wait_for(what, condition):
+def wait_for(description, condition):
     """Return the first true value of the condition, or abort the scenario."""
     value = holds_within(PATIENCE_S, condition)
     if not value:
-        raise Aborted(f"waited {PATIENCE_S:.0f} s for {what}")
+        raise Aborted(f"waited {PATIENCE_S:.0f} s for {description}")
     return value

@@ -92,12 +92,15 @@ def visitors(cluster):
     cluster.platform.freeze_names()
     cluster.stop(cluster.live()[-1:])
     for _ in range(2):
-        group = [cluster.launch("visitor", server=it) for it in ("visiting-client", "visiting-node")]
+        group = [cluster.launch("visitor", server=server) for server in ("visiting-client", "visiting-node")]
         for visitor in group:
-            wait_for(f"{visitor.name} to start", lambda it=visitor: cluster.processes(it) or it.exit_code is not None)
+            wait_for(
+                f"{visitor.name} to start",
+                lambda visitor=visitor: cluster.processes(visitor) or visitor.exit_code is not None,
+            )
             cluster.announce_stop(cluster.processes(visitor))
         for visitor in group:
-            wait_for(f"{visitor.name} to exit", lambda it=visitor: it.exit_code is not None)
+            wait_for(f"{visitor.name} to exit", lambda visitor=visitor: visitor.exit_code is not None)
             cluster.platform.disconnect(visitor.placement)
             if visitor.exit_code:
                 cluster.record("error", request=visitor.name, error=f"exit code {visitor.exit_code}")

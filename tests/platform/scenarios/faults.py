@@ -82,7 +82,7 @@ def lose_and_replace(cluster, instances):
 
 
 def others(cluster, instance):
-    return [it for it in cluster.live() if it is not instance]
+    return [other for other in cluster.live() if other is not instance]
 
 
 @on_pods("lose-one", web(1, 2), gap_s=30, known=SAME_POD + SLOW_DETECTION)
@@ -134,7 +134,7 @@ def out_of_memory(cluster):
     cluster.ask("send_hog")
     restarts, deadline = [], time.monotonic() + 20
     while restarts or time.monotonic() < deadline:
-        full = {it.process.rpartition("-")[0] for it in cluster.events("out_of_memory")}
+        full = {event.process.rpartition("-")[0] for event in cluster.events("out_of_memory")}
         for instance in cluster.live():
             if instance.name in full:
                 cluster.kill([instance])

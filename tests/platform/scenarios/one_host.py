@@ -10,7 +10,7 @@ from ..rig.waiting import wait_for
 from .scenario import scenario, web
 
 on_host = partial(scenario, platforms=("host",))
-WITH_WORKERS = tuple(name for name, it in SERVERS.items() if it.has_workers)
+WITH_WORKERS = tuple(name for name, server in SERVERS.items() if server.has_workers)
 RECYCLE_AFTER_REQUESTS = 40
 
 

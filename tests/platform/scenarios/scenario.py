@@ -75,7 +75,7 @@ def roll(cluster, *, surge, unavailable, roles=("web",)):
     def advance():
         finished = True
         for role, old, new, wanted in groups:
-            ready = sum(cluster.is_ready(it) for it in new)
+            ready = sum(cluster.is_ready(instance) for instance in new)
             while old and len(old) + ready > wanted - unavailable:
                 cluster.terminate([old.pop(0)])
             while len(new) < wanted and len(old) + len(new) < wanted + surge:

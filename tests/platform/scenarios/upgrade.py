@@ -8,7 +8,9 @@ from .scenario import scenario
 
 
 def export_failed_on_an_old_node(finding, history):
-    return any(it.task == "export" and it.outcome == "failed" and it.process.startswith("old") for it in history.runs)
+    return any(
+        run.task == "export" and run.outcome == "failed" and run.process.startswith("old") for run in history.runs
+    )
 
 
 DRAINING = "a node of 0.2.0 refuses calls from its own running jobs while it drains"

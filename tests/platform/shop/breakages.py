@@ -32,8 +32,8 @@ def ignore_limits():
     task = zhero.task
 
     def unlimited(function=None, **options):
-        kept = {name: value for name, value in options.items() if name not in IGNORED_OPTIONS}
-        return task(**kept) if function is None else task(function, **kept)
+        remaining = {name: value for name, value in options.items() if name not in IGNORED_OPTIONS}
+        return task(**remaining) if function is None else task(function, **remaining)
 
     zhero.task = unlimited
 
@@ -44,7 +44,7 @@ def skip_drain():
 
 
 IGNORED_OPTIONS = ("max_running", "rate", "in_order", "limits", "retries")
-BREAKAGES = {it.__name__: it for it in (lose_jobs, ignore_ids, ignore_limits, skip_drain)}
+BREAKAGES = {breakage.__name__: breakage for breakage in (lose_jobs, ignore_ids, ignore_limits, skip_drain)}
 
 
 def apply():

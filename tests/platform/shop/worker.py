@@ -37,6 +37,6 @@ def serve(node):
 
 
 def node():
-    made = make_node()
-    threading.Thread(target=serve, args=[made], daemon=True).start()
-    return made
+    worker_node = make_node()
+    threading.Thread(target=serve, args=[worker_node], daemon=True).start()
+    return worker_node

@@ -14,6 +14,10 @@ async def broadcast(key: str) -> None:
 
 @route(every_s=2)
 async def send_broadcast(node, key):
-    targets = [it.name for it in node.members() if it.standing == "alive" and it.slots and "broadcast" in it.tasks]
+    targets = [
+        member.name
+        for member in node.members()
+        if member.standing == "alive" and member.slots and "broadcast" in member.tasks
+    ]
     with accepting("broadcast", key, expect="everywhere", targets=targets):
         await node.enqueue(broadcast, {"key": key})

@@ -6,7 +6,7 @@ from ..routes import route
 
 @route()
 async def members(node, key):
-    return [it.name for it in node.members() if it.standing == "alive"]
+    return [member.name for member in node.members() if member.standing == "alive"]
 
 
 @route()
