@@ -57,10 +57,11 @@ class WebServer:
             "ZHERO_RUNTIME_DIR": str(self._folder / "run"),
         }
         server = ("uvicorn", "--workers", str(WORKERS), "--port", str(self._port), "--log-level", "warning")
+        # A new worker starts slowly on a busy machine.
         healthcheck = (
             "--timeout-worker-healthcheck",
             str(round(START_S)),
-        )  # A new worker starts slowly on a busy machine.
+        )
         with (self._folder / "log").open("w") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", *server, *healthcheck, "bench.web_app:app"),

@@ -30,9 +30,8 @@ def test_growth_measure_ignores_peaks_and_detects_leaks() -> None:
 def test_periodic_kills_under_steady_load_lose_no_job() -> None:
     result = asyncio.run(run_steady(12, every_s=5, profile="fast", nodes=3))
     print(result.summary())
-    assert [
-        violation for violation in result.violations if "grows" not in violation
-    ] == []  # every resource grows during such a short run
+    # Every resource grows during such a short run.
+    assert [violation for violation in result.violations if "grows" not in violation] == []
     assert result.kills > 0
     assert result.sizes.keys() == BOUNDS.keys()
     assert result.accepted > 0

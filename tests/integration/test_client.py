@@ -100,10 +100,11 @@ class ManualNode:
         self.frames_count += 1
         delivered: list[Message] = []
         for message in frame.messages:
+            # Frames for other nodes still go to the engine, which must ignore them.
             if frame.to in (
                 None,
                 self._incarnation,
-            ):  # frames for other nodes still go to the engine, which must ignore them
+            ):
                 self.received.append(message)
             if type(message) in self.types_to_drop:
                 self.types_to_drop.remove(type(message))

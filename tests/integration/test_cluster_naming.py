@@ -116,7 +116,7 @@ def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
 
 
 def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path: Path) -> None:
-    before = released_zhero(tmp_path / "released")
+    before = released_zhero(tmp_path / "released", "0.1.0")
     shop.release("1")
     with ExitStack() as nodes:
         old = nodes.enter_context(shop.node(**before))
@@ -133,7 +133,7 @@ def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path
 
 
 def test_journal_of_released_zhero_is_found_and_adopted(shop: Deployment, tmp_path: Path) -> None:
-    before = released_zhero(tmp_path / "released")
+    before = released_zhero(tmp_path / "released", "0.1.0")
     old_release = shop.release("1")
     with shop.node(**before) as old:
         shop.enqueue(3, **before)

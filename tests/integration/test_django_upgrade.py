@@ -47,7 +47,10 @@ def test_job_from_an_old_journal_runs(project, old_environment):
         {**old_environment, **JOURNAL, "ZHERO_WORKERS": "0"},
         "job = tasks.add.enqueue(2, b=3)\nassert 'asked' in node.job_sync(job.id).params\nprint(job.id)",
     )
-    program = f"node.result_sync({job!r}, 30)\nresult = tasks.add.get_result({job!r})\nprint(result.args, result.return_value)"
+    program = (
+        f"node.result_sync({job!r}, 30)\nresult = tasks.add.get_result({job!r})\n"
+        "print(result.args, result.return_value)"
+    )
     assert output(project, {**environment(project), **JOURNAL}, program) == "[2] 5"
 
 

@@ -135,16 +135,16 @@ def test_failed_peer_installation_is_reported_without_raising(monkeypatch: pytes
 
 
 def results_of_two() -> Results:
-    def turn(cost: float) -> RoundResult:
+    def round_costing(cost: float) -> RoundResult:
         return RoundResult({SUSTAINED: cost, START_P50: cost, LATE_P50: 0.5, FIRST: 100.0, MEMORY: 200.0})
 
     results = Results(5)
     results.versions = {"zhero": "zhero 1", "zhero alone": "zhero 1", "ardiq": "ardiq 1", "Huey": "huey 1"}
     results.rounds = {
-        "zhero": [round_result(10.0), round_result(20.0)],
-        "zhero alone": [round_result(5.0), round_result(10.0)],
-        "ardiq": [round_result(200.0), round_result(400.0)],
-        "Huey": [round_result(50.0), None],
+        "zhero": [round_costing(10.0), round_costing(20.0)],
+        "zhero alone": [round_costing(5.0), round_costing(10.0)],
+        "ardiq": [round_costing(200.0), round_costing(400.0)],
+        "Huey": [round_costing(50.0), None],
     }
     results.kills = {"zhero": Outcome(100, 4, 0, 4, 4, 0.05), "ardiq": Outcome(100, 4, 4, 0, 4, 0.0)}
     return results

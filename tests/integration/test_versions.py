@@ -23,6 +23,8 @@ from .released import released_zhero
 
 CLUSTER = "versions-test"
 TIMEOUT_S = 30.0
+PREVIOUS_VERSION = "0.2.0"
+"""The oldest release that may share a cluster with this build. Its log lines have the old wording."""
 EXTRA_FIELDS_PATCH = """
 from zhero.codec import encodings, records
 
@@ -204,8 +206,8 @@ class NodeProcess:
         return [int(line.split()[1]) for line in self.lines if line.startswith("occurrence ")]
 
 
-def test_member_without_cron_support_preserves_cron_schedules(tmp_path: Path) -> None:
-    released = released_zhero(tmp_path / "released")
+def test_old_member_without_the_task_preserves_its_cron_schedule(tmp_path: Path) -> None:
+    released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
     with ExitStack() as stack:
         first = NodeProcess(stack, tmp_path, "first", "cron")
         first.wait_for_line("occurrence")
@@ -224,11 +226,12 @@ def test_member_without_cron_support_preserves_cron_schedules(tmp_path: Path) ->
         cut = first.occurrences[-1:]  # The kill may have come before this run's finish was replicated.
         occurrences = first.occurrences + [number for number in last.occurrences if number not in cut]
         assert occurrences == sorted(set(occurrences))
+        assert not [line for line in first.lines + last.lines if "version is not supported" in line]
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
-def test_old_owner_allows_pauses_but_not_runtime_schedules(tmp_path: Path) -> None:
-    released = released_zhero(tmp_path / "released")
+def test_old_owner_allows_pauses_and_runtime_schedules(tmp_path: Path) -> None:
+    released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
 
     async def work(old: NodeProcess) -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="new", profile="fast", data_dir="none") as node:
@@ -238,21 +241,32 @@ def test_old_owner_allows_pauses_but_not_runtime_schedules(tmp_path: Path) -> No
             assert (await node.job(job.id)).state == "ready"
             await node.resume("double")
             assert await job.result(TIMEOUT_S) == 42
-            with pytest.raises(zhero.ParamsInvalid, match=r"runs zhero 0\.1\.0, .*: upgrade it first"):
-                await node.plan("often", "double", {"number": 1}, frequency=1000)
+            assert not node.is_owner
+            await node.plan("often", "double", {"number": 1}, frequency=1000)
+            assert [plan.name for plan in await node.plans()] == ["often"]
             assert old.process.stdin is not None
             old.process.stdin.close()
             async with asyncio.timeout(TIMEOUT_S):
                 while not node.is_owner:
                     await asyncio.sleep(0.05)
-            await node.plan("often", "double", {"number": 1}, frequency=1000)
-            assert [plan.name for plan in await node.plans()] == ["often"]
+            await node.plan("rarely", "double", {"number": 1}, frequency=100_000)
+            assert sorted(plan.name for plan in await node.plans()) == ["often", "rarely"]
 
     with ExitStack() as stack:
         old = NodeProcess(stack, tmp_path, "old", **released)
         old.wait_for_line("· owner old")
         run(work(old))
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
+
+
+def test_member_older_than_the_previous_release_causes_a_warning(tmp_path: Path) -> None:
+    released = released_zhero(tmp_path / "released", "0.1.0")
+    with ExitStack() as stack:
+        new = NodeProcess(stack, tmp_path, "new")
+        new.wait_for_line("· owner elected node=new")
+        NodeProcess(stack, tmp_path, "old", **released)
+        new.wait_for_line("! member version is not supported node=old")
+        assert any("is not supported" in line and " version=0.1.0: " in line for line in new.lines)
 
 
 REQUEST: ContextVar[str] = ContextVar("request", default="")
@@ -264,7 +278,7 @@ async def requested_by() -> str:
 
 
 def test_jobs_with_carried_headers_run_beside_an_old_member(tmp_path: Path) -> None:
-    released = released_zhero(tmp_path / "released")
+    released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
 
     async def work(old: NodeProcess) -> None:
         tasks, carry = [requested_by], zhero.Carry(REQUEST)
@@ -277,7 +291,7 @@ def test_jobs_with_carried_headers_run_beside_an_old_member(tmp_path: Path) -> N
             assert {await job.result(TIMEOUT_S) for job in jobs} == {"17"}
             for delay_s in (0.01, 60):  # The old member is their primary.
                 jobs.append(await requested_by.options(run_in=delay_s).enqueue())
-            assert await jobs[-2].result(TIMEOUT_S) in ("", "17")
+            assert await jobs[-2].result(TIMEOUT_S) == "17"
             assert old.process.stdin is not None
             old.process.stdin.close()
             async with asyncio.timeout(TIMEOUT_S):
