@@ -82,7 +82,7 @@ def is_identical(one: Any, other: Any) -> bool:
             and one.utcoffset() == other.utcoffset()
             and same_zone(one.tzinfo, other.tzinfo)
         )
-    return bool(one == other) and getattr(one, "compact", 0) == getattr(other, "compact", 0)
+    return bool(one == other) and getattr(one, "fold", 0) == getattr(other, "fold", 0)
 
 
 def same_zone(one: Any, other: Any) -> bool:

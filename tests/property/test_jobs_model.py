@@ -125,7 +125,7 @@ class JobMachine(RuleBasedStateMachine):
             if known.is_unsplit_broadcast and self.is_ready(known):
                 if self.capacity:
                     known.state = "broadcast"
-                    self.known[child_job_id(job, ME.rejoin_count.node)] = ModelJob(
+                    self.known[child_job_id(job, ME.incarnation.node)] = ModelJob(
                         "clean", known.shard_name, parent=job
                     )
                 else:
@@ -196,7 +196,7 @@ class JobMachine(RuleBasedStateMachine):
         self.check_step()
 
     @precondition(lambda self: self.has("assigned"))
-    @rule(choice=st.integers(0, 99), verdict=st.sampled_from(Disposition), delay_ms=st.sampled_from([1, 60]))
+    @rule(choice=st.integers(0, 99), disposition=st.sampled_from(Disposition), delay_ms=st.sampled_from([1, 60]))
     def finish(self, choice: int, disposition: Disposition, delay_ms: int) -> None:
         job = self.pick(choice, "assigned")
         known = self.known[job]
@@ -217,7 +217,7 @@ class JobMachine(RuleBasedStateMachine):
         job = self.pick(choice, "waiting", "assigned", "broadcast", "dead")
         state = self.known[job].state
         answer = self.node.ask(CancelJob(job))
-        touched = [child_job_id(job, ME.rejoin_count.node)] if state == "broadcast" else [job]
+        touched = [child_job_id(job, ME.incarnation.node)] if state == "broadcast" else [job]
         waits = state != "dead" and self.known[touched[0]].state == "waiting"
         assert answer == (ActionResult(False) if state == "dead" else ActionResult(True) if waits else None)
         if waits:

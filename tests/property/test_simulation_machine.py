@@ -99,11 +99,11 @@ class SingleNodeMachine(RuleBasedStateMachine):
     def schedule(self, task: str, delay_ms: int) -> None:
         self.ask(Enqueue(task, [(self.simulation.local_caller.ids().take(), PARAMS[0])], delay_ms=delay_ms))
 
-    @rule(which=st.integers(0, 30))
-    def cancel_next_occurrence(self, which: int) -> None:
-        occurrences = self.simulation.node.plans.next_occurrences()
+    @rule(index=st.integers(0, 30))
+    def cancel_next_occurrence(self, index: int) -> None:
+        occurrences = self.simulation.node.schedule_model.next_occurrences()
         if occurrences:
-            self.ask(CancelJob(occurrences[which % len(occurrences)][1]))
+            self.ask(CancelJob(occurrences[index % len(occurrences)][1]))
 
     @rule()
     def reload(self) -> None:
@@ -139,7 +139,7 @@ class ClusterMachine(RuleBasedStateMachine):
     jobs = Bundle("jobs")
 
     @initialize(
-        seed=st.integers(0, 10), knows=st.sampled_from(["all", "first"]), profile=st.sampled_from(["lan", "fast"])
+        seed=st.integers(0, 10), seeds=st.sampled_from(["all", "first"]), profile=st.sampled_from(["lan", "fast"])
     )
     def begin(self, seed: int, seeds: Any, profile: str) -> None:
         self.simulation = Simulation(
@@ -156,34 +156,34 @@ class ClusterMachine(RuleBasedStateMachine):
             violation.attach_trace(self.simulation.trace)
             raise
 
-    def if_alive(self, which: int, action: Any) -> None:
-        node = self.simulation.addresses[which].live_node
+    def if_alive(self, index: int, action: Any) -> None:
+        node = self.simulation.addresses[index].live_node
         if node is not None:
             self.do(lambda: action(node))
 
-    @rule(which=HOSTS, effects_count=st.sampled_from([None, 0, 1, 3]))
-    def crash(self, which: int, effects_count: int | None) -> None:
-        self.if_alive(which, lambda node: node.crash(effects_count))
+    @rule(index=HOSTS, effects_count=st.sampled_from([None, 0, 1, 3]))
+    def crash(self, index: int, effects_count: int | None) -> None:
+        self.if_alive(index, lambda node: node.crash(effects_count))
 
-    @rule(which=HOSTS)
-    def restart(self, which: int) -> None:
-        if self.simulation.addresses[which].live_node is None:
-            self.do(lambda: self.simulation.start_at(self.simulation.addresses[which]))
+    @rule(index=HOSTS)
+    def restart(self, index: int) -> None:
+        if self.simulation.addresses[index].live_node is None:
+            self.do(lambda: self.simulation.start_at(self.simulation.addresses[index]))
 
-    @rule(which=HOSTS)
-    def leave(self, which: int) -> None:
-        host = self.simulation.addresses[which]
+    @rule(index=HOSTS)
+    def leave(self, index: int) -> None:
+        host = self.simulation.addresses[index]
         if host.live_node is not None and host.local_caller is not None:
             ask = host.local_caller.call
             self.do(lambda: ask(Leave(0)))
 
-    @rule(which=HOSTS, duration_ms=st.sampled_from([100, 3000, 20_000]))
-    def pause(self, which: int, duration_ms: int) -> None:
-        self.if_alive(which, lambda node: node.loop.pause(duration_ms))
+    @rule(index=HOSTS, duration_ms=st.sampled_from([100, 3000, 20_000]))
+    def pause(self, index: int, duration_ms: int) -> None:
+        self.if_alive(index, lambda node: node.loop.pause(duration_ms))
 
-    @rule(which=HOSTS, duration_ms=st.sampled_from([2000, 20_000]))
-    def block(self, which: int, duration_ms: int) -> None:
-        self.if_alive(which, lambda node: node.loop.block(duration_ms))
+    @rule(index=HOSTS, duration_ms=st.sampled_from([2000, 20_000]))
+    def block(self, index: int, duration_ms: int) -> None:
+        self.if_alive(index, lambda node: node.loop.block(duration_ms))
 
     @rule(one=HOSTS, other=HOSTS)
     def cut_one_way(self, one: int, other: int) -> None:
@@ -207,49 +207,49 @@ class ClusterMachine(RuleBasedStateMachine):
                 )
             )
 
-    def ask(self, which: int, call: Call) -> None:
-        host = self.simulation.addresses[which]
+    def ask(self, index: int, call: Call) -> None:
+        host = self.simulation.addresses[index]
         if host.live_node is not None and host.local_caller is not None:
             ask = host.local_caller.call
             self.do(lambda: ask(call))
 
     @rule(
         target=jobs,
-        which=HOSTS,
+        index=HOSTS,
         task=st.sampled_from(TASK_NAMES),
         count=st.sampled_from([1, 1, 2, 9]),
         delay_ms=DURATIONS_MS,
         params=st.sampled_from(PARAMS),
     )
-    def enqueue(self, which: int, task: str, count: int, delay_ms: int, params: bytes) -> Any:
-        local = self.simulation.addresses[which].local_caller
-        if local is None or self.simulation.addresses[which].live_node is None:
+    def enqueue(self, index: int, task: str, count: int, delay_ms: int, params: bytes) -> Any:
+        local = self.simulation.addresses[index].local_caller
+        if local is None or self.simulation.addresses[index].live_node is None:
             return multiple()
         jobs = [(local.ids().take(), params) for _ in range(count)]
-        self.ask(which, Enqueue(task, jobs, delay_ms=delay_ms))
+        self.ask(index, Enqueue(task, jobs, delay_ms=delay_ms))
         return multiple(*[job for job, _ in jobs[:2]])
 
-    @rule(target=jobs, which=HOSTS, task=st.sampled_from(TASK_NAMES), key=st.sampled_from("ab"), delay_ms=DURATIONS_MS)
-    def enqueue_with_custom_id(self, which: int, task: str, key: str, delay_ms: int) -> JobId:
+    @rule(target=jobs, index=HOSTS, task=st.sampled_from(TASK_NAMES), key=st.sampled_from("ab"), delay_ms=DURATIONS_MS)
+    def enqueue_with_custom_id(self, index: int, task: str, key: str, delay_ms: int) -> JobId:
         job = keyed_id(task, key)
-        self.ask(which, Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
+        self.ask(index, Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
 
     @rule(
-        which=HOSTS,
+        index=HOSTS,
         job=jobs,
         kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]),
     )
-    def ask_about(self, which: int, job: JobId, kind: Any) -> None:
-        self.ask(which, kind(job))
+    def ask_about(self, index: int, job: JobId, kind: Any) -> None:
+        self.ask(index, kind(job))
 
-    @rule(which=HOSTS, task=st.sampled_from(PERIODIC_NAMES), kind=st.sampled_from([StopTask, StartTask]))
-    def stop_or_start(self, which: int, task: str, kind: Any) -> None:
-        self.ask(which, kind(task))
+    @rule(index=HOSTS, task=st.sampled_from(PERIODIC_NAMES), kind=st.sampled_from([StopTask, StartTask]))
+    def stop_or_start(self, index: int, task: str, kind: Any) -> None:
+        self.ask(index, kind(task))
 
-    @rule(which=HOSTS)
-    def ask_all(self, which: int) -> None:
-        self.ask(which, CountJobs())
+    @rule(index=HOSTS)
+    def ask_all(self, index: int) -> None:
+        self.ask(index, CountJobs())
 
     @rule(duration_ms=st.sampled_from([1, 100, 1500, 10_000]))
     def let_time_pass(self, duration_ms: int) -> None:

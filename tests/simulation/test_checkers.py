@@ -45,7 +45,7 @@ def test_membership_mutation_is_detected(name: str) -> None:
 
 def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
     for table in (ENGINE_MUTATIONS, METHODS):
-        monkeypatch.setitem(table, "outdated", wrap(Shard, "due", lambda due, shard: []))
+        monkeypatch.setitem(table, "outdated", wrap(Shard, "take_due", lambda original, shard: []))
     with pytest.raises(OutdatedMutation, match="TypeError"):
         is_detected("outdated", 0)
 

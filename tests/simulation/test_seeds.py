@@ -99,11 +99,11 @@ def test_passing_seeds_exit_with_code_zero(capsys: pytest.CaptureFixture[str]) -
 def test_failed_flag_reruns_the_recorded_seeds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(command, "FAILED", {"none": (5,), "all": (3,)})
+    monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,), "all": (3,)})
     assert main(["--failed", "--jobs", "1"]) == 0
     assert "2 seeds, 0 failed" in capsys.readouterr().out
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
-    monkeypatch.setattr(command, "FAILED", {"none": (5,)})
+    monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,)})
     assert main(["--failed", "--jobs", "1"]) == 1
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
@@ -111,7 +111,7 @@ def test_failed_flag_reruns_the_recorded_seeds(
 def test_soak_flag_runs_seeds_until_time_is_up(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(command, "ROUND_SEEDS", 1)
+    monkeypatch.setattr(command, "BATCH_SEEDS", 1)
     assert main(["--soak", "--minutes", "0", "--from", "3", "--jobs", "1"]) == 0
     assert capsys.readouterr().out.startswith("from 3: 1 seeds, 0 failed")
 

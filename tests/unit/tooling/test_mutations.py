@@ -58,7 +58,7 @@ def test_surviving_mutation_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsy
     def nothing(name: str, scenario: str, first: int, last: int) -> TrialOutput:
         return TrialOutput(None, "", 0.0)
 
-    monkeypatch.setattr(command, "look", nothing)
+    monkeypatch.setattr(command, "find_seed", nothing)
     assert main(["--seeds", "2", "--jobs", "1", "a window update is not sent"]) == 1
     survived, summary = capsys.readouterr().out.splitlines()
     assert " ".join(survived.split()) == "survived 2 seeds 0.0 s P6: a window update is not sent"
@@ -84,7 +84,7 @@ def test_seed_that_fails_without_the_mutation_is_skipped(
     def find_seed(name: str, scenario: str, first: int, last: int) -> TrialOutput:
         return TrialOutput(first if name or first == 0 else None, "P1: lost", 0.5)
 
-    monkeypatch.setattr(command, "look", find_seed)
+    monkeypatch.setattr(command, "find_seed", find_seed)
     assert main(["--seeds", "5", "--jobs", "1", "a window update is not sent"]) == 0
     assert capsys.readouterr().out.startswith("caught by seed 1 ")
 

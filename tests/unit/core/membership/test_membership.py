@@ -270,7 +270,7 @@ def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> 
 
 
 @pytest.mark.parametrize("number", [-1, NUMBER_MAX + 1, 2**63, 2**64 - 1])
-@pytest.mark.parametrize("field", ["joined", "count", "boot", "life", "pid"])
+@pytest.mark.parametrize("field", ["join_number", "refute_count", "boot", "rejoin_count", "pid"])
 def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int) -> None:
     cluster = Cluster()
     cluster.faulty.update("bc")
@@ -279,7 +279,7 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
     update = replace(_update_of(c), join_number=3)
-    if field in ("joined", "count"):
+    if field in ("join_number", "refute_count"):
         update = replace(update, **{field: number})
     elif field == "pid":
         update = replace(update, member=replace(update.member, pid=number))
@@ -298,7 +298,7 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
-@pytest.mark.parametrize("field", ["joined", "slots", "held", "age_ms", "at_ms", "full"])
+@pytest.mark.parametrize("field", ["join_number", "slots", "busy", "age_ms", "at_ms", "full_percent"])
 def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
     cluster.faulty.add("b")
