@@ -68,9 +68,9 @@ def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
 
 
 def skip_schedule_delay(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
-    due_at_ms = {task: schedule_state.due_at_ms for task, schedule_state in schedules.schedules.items()}
+    due_at_ms = {task: schedule_state.due_at_ms for task, schedule_state in schedules.by_task.items()}
     ended(schedules, job, at_ms)
-    for task, schedule_state in schedules.schedules.items():
+    for task, schedule_state in schedules.by_task.items():
         schedule_state.due_at_ms = due_at_ms[task]
 
 
@@ -78,7 +78,7 @@ def lose_a_schedule(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) 
     task, _ = schedules.occurrences.get(job, ("", 0))
     ended(schedules, job, at_ms)
     if task == "tick":
-        schedules.schedules[task].due_at_ms = 1 << 60
+        schedules.by_task[task].due_at_ms = 1 << 60
 
 
 def duplicate_occurrence(advance: Any, schedule: Scheduler, schedule_state: Any, now_ms: int) -> None:
