@@ -88,9 +88,9 @@ def unavailable_trials() -> dict[str, str]:
     found: dict[str, str] = {}
     if importlib.util.find_spec("tests.chaos") is None:
         found["chaos"] = "tests/chaos is missing"
-    why = why_unavailable()
-    if why:
-        found["partitions"] = why
+    reason = why_unavailable()
+    if reason:
+        found["partitions"] = reason
     if sys.platform != "linux":
         found["steady"] = "measuring the memory of another process needs Linux"
     return found
@@ -183,8 +183,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     seed = random.randrange(SEED_MAX) if options.seed is None else options.seed
     unavailable = unavailable_trials()
-    for name, why in unavailable.items():
-        print(f"! skipping {name}: {why}")
+    for name, reason in unavailable.items():
+        print(f"! skipping {name}: {reason}")
     print(f"from seed {seed}", flush=True)
     available = {name: make for name, make in TRIALS.items() if name not in unavailable}
     try:

@@ -534,8 +534,8 @@ class Conversation:
             case ActionResult(done):
                 return ["done" if done else "no change"]
             case JobResult(job, outcome, children):
-                ended = [f"finished {self._names[job]} {_outcome(outcome)}"]
-                return ended + [f"{child.member.name} {_outcome(child.outcome)}" for child in children or ()]
+                lines = [f"finished {self._names[job]} {_outcome(outcome)}"]
+                return lines + [f"{child.member.name} {_outcome(child.outcome)}" for child in children or ()]
             case JobList(jobs, total):
                 return [f"listed {len(jobs)} of {total}", *(self._format_info(info) for info in jobs)]
             case JobCounts(queues):
@@ -587,8 +587,8 @@ class Conversation:
             case JobStarted(job, task, announce, attempt):
                 return f"started {self._names[job]} {task} attempt={attempt}{_quiet(announce)}"
             case JobRetried(job, task, announce, attempt, run_in_ms, snoozed):
-                what = "snoozed" if snoozed else "retried"
-                return f"{what} {self._names[job]} {task} attempt={attempt} in={run_in_ms}{_quiet(announce)}"
+                verb = "snoozed" if snoozed else "retried"
+                return f"{verb} {self._names[job]} {task} attempt={attempt} in={run_in_ms}{_quiet(announce)}"
             case JobFinished(job, task, announce, attempt, status):
                 return f"finished {self._names[job]} {task} attempt={attempt} {status.value}{_quiet(announce)}"
             case TaskScheduled(task, run_in_ms):
@@ -601,16 +601,16 @@ class Conversation:
                 return f"dropped the dead letter {self._names[job]} {task}"
             case ReportIgnored(job, attempt):
                 return f"ignored a report {self._names[job]} attempt={attempt}"
-            case PeerMisbehaved(_, what):
-                return f"misbehaved: {what}"
+            case PeerMisbehaved(_, detail):
+                return f"misbehaved: {detail}"
             case OwnerChanged(owner, epoch):
                 return f"owner {owner.name} epoch={epoch}"
             case _:
                 raise AssertionError(f"unexpected event on a single node: {event}")
 
 
-def _with_prefix(what: str, lines: Sequence[str]) -> Iterator[str]:
-    yield f"{what}: {lines[0]}"
+def _with_prefix(prefix: str, lines: Sequence[str]) -> Iterator[str]:
+    yield f"{prefix}: {lines[0]}"
     yield from (f"    {line}" for line in lines[1:])
 
 

@@ -28,7 +28,7 @@ from zhero.core.membership.joining import Joining
 from zhero.core.membership.link import Link
 from zhero.core.membership.swim import Swim
 from zhero.core.replication.primary import ShardLog
-from zhero.core.schema.entries import Assigned, DeadLetterRemoved, ScheduleSet
+from zhero.core.schema.entries import Assigned, DeadLetterRemoved, Done, ScheduleSet
 from zhero.core.schema.events import DeathCause
 from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
@@ -53,12 +53,12 @@ def lose_the_last_of_a_batch(put: Any, shard: Shard, entry: Any) -> None:
 
 
 def drop_done_entries(append: Any, log: ShardLog, entry: Any) -> None:
-    if type(entry).__name__ != "Done" or log.last_index % 7:
+    if not isinstance(entry, Done) or log.last_index % 7:
         append(log, entry)
 
 
-def corrupt_params(take: Any, assignments: Assignments, shard_id: Any, runs: Any) -> None:
-    take(assignments, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
+def corrupt_params(original: Any, assignments: Assignments, shard_id: Any, runs: Any) -> None:
+    original(assignments, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
 def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
@@ -67,35 +67,35 @@ def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
         shard.records[job].attempt -= 1
 
 
-def skip_schedule_delay(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
-    due_at_ms = {task: schedule_state.due_at_ms for task, schedule_state in schedules.by_task.items()}
-    ended(schedules, job, at_ms)
-    for task, schedule_state in schedules.by_task.items():
-        schedule_state.due_at_ms = due_at_ms[task]
+def skip_schedule_delay(original: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
+    due_at_ms = {task: schedule.due_at_ms for task, schedule in schedules.by_task.items()}
+    original(schedules, job, at_ms)
+    for task, schedule in schedules.by_task.items():
+        schedule.due_at_ms = due_at_ms[task]
 
 
-def lose_a_schedule(ended: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
+def lose_a_schedule(original: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
     task, _ = schedules.occurrences.get(job, ("", 0))
-    ended(schedules, job, at_ms)
+    original(schedules, job, at_ms)
     if task == "tick":
         schedules.by_task[task].due_at_ms = 1 << 60
 
 
-def duplicate_occurrence(advance: Any, schedule: Scheduler, schedule_state: Any, now_ms: int) -> None:
-    advance(schedule, schedule_state, now_ms)
-    if schedule_state.is_waiting:
-        advance(schedule, schedule_state, now_ms)
+def duplicate_occurrence(advance: Any, scheduler: Scheduler, schedule: Any, now_ms: int) -> None:
+    advance(scheduler, schedule, now_ms)
+    if schedule.is_waiting:
+        advance(scheduler, schedule, now_ms)
 
 
-def stop_nothing(stop: Any, schedule: Scheduler, task: str, why: str) -> bool:
-    return task in schedule._schedules
+def stop_nothing(stop: Any, scheduler: Scheduler, task: str, reason: str) -> bool:
+    return task in scheduler._schedules
 
 
-def count_every_missed_period(advance: Any, schedule: Scheduler, schedule_state: Any, now_ms: int) -> None:
-    due_at_ms = schedule_state.due_at_ms
-    advance(schedule, schedule_state, now_ms)
-    if schedule_state.is_waiting:
-        schedule_state.due_at_ms = due_at_ms + schedule_state.frequency_ms
+def count_every_missed_period(advance: Any, scheduler: Scheduler, schedule: Any, now_ms: int) -> None:
+    due_at_ms = schedule.due_at_ms
+    advance(scheduler, schedule, now_ms)
+    if schedule.is_waiting:
+        schedule.due_at_ms = due_at_ms + schedule.frequency_ms
 
 
 def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jobs: Any) -> None:
@@ -122,12 +122,12 @@ def accept_without_keeping(put: Any, admission: Admission, shard_id: Any, call: 
     return Accepted([job for job, _ in call.jobs]), 0
 
 
-def assign_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
-    return int(room(dispatcher, row)) + 1
+def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any) -> int:
+    return int(original(dispatcher, member)) + 1
 
 
-def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
-    die(shard, entry)
+def lose_a_dead_letter(original: Any, shard: Shard, entry: Any) -> None:
+    original(shard, entry)
     shard._apply_dead_letter_removed(DeadLetterRemoved(entry.job))
 
 
@@ -146,10 +146,10 @@ def refute_nothing(original: Any, swim: Swim, sender: Any, update: MemberUpdate,
 
 
 def accept_an_old_incarnation(
-    original: Any, swim: Swim, sender: Any, update: MemberUpdate, better: Any, now_ms: int
+    original: Any, swim: Swim, sender: Any, update: MemberUpdate, corrections: Any, now_ms: int
 ) -> None:
     swim._member_list.departed.pop(update.member.incarnation, None)
-    original(swim, sender, update, better, now_ms)
+    original(swim, sender, update, corrections, now_ms)
 
 
 def deliver_twice(receive: Any, link: Link, frame: Frame, now_ms: int) -> Any:
@@ -157,40 +157,46 @@ def deliver_twice(receive: Any, link: Link, frame: Frame, now_ms: int) -> Any:
     return fresh or frame.reliable
 
 
-def never_resend(pack: Any, link: Link, peer: Any, session: Any, loose: Any, now_ms: int) -> None:
-    for act in (lambda: None, lambda: pack(link, peer, session, loose, now_ms)):
+def never_resend(original: Any, link: Link, peer: Any, session: Any, unreliable: Any, now_ms: int) -> None:
+    for act in (lambda: None, lambda: original(link, peer, session, unreliable, now_ms)):
         act()
         if session.resend_at_ms is not None:
             session.resend_at_ms = 1 << 60
 
 
-def ignore_local_pause(notice: Any, probing: FailureDetector, now_ms: int) -> None:
-    probing._last_input_at_ms = now_ms
+def ignore_local_pause(original: Any, detector: FailureDetector, now_ms: int) -> None:
+    detector._last_input_at_ms = now_ms
 
 
-def believe_every_death(original: Any, swim: Swim, row: Any, update: MemberUpdate, now_ms: int) -> None:
-    swim.declare_dead(row, DeathCause.REPORTED, now_ms)
+def believe_every_death(original: Any, swim: Swim, member: Any, update: MemberUpdate, now_ms: int) -> None:
+    swim.declare_dead(member, DeathCause.REPORTED, now_ms)
 
 
 def treat_probes_as_refused(
-    probed: Any, probing: FailureDetector, incarnation: Any, found: ProbeResult, now_ms: int
+    original: Any, detector: FailureDetector, incarnation: Any, result: ProbeResult, now_ms: int
 ) -> None:
-    probed(probing, incarnation, ProbeResult.GONE, now_ms)
+    original(detector, incarnation, ProbeResult.GONE, now_ms)
 
 
 ENGINE_MUTATIONS: dict[str, Patch] = {
     "a completion entry is dropped": wrap(ShardLog, "append", drop_done_entries),
     "the last job of a batch is lost": wrap(Shard, "_apply_put", lose_the_last_of_a_batch),
-    "jobs start early": wrap(Shard, "take_due", lambda due, shard, now_ms, most: due(shard, now_ms + 3, most)),
+    "jobs start early": wrap(
+        Shard, "take_due", lambda original, shard, now_ms, max_count: original(shard, now_ms + 3, max_count)
+    ),
     "arguments are changed": wrap(Assignments, "accept_local", corrupt_params),
     "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
-    "a known id creates a second job": wrap(Admission, "_known_ids", lambda known, admission, jobs: []),
+    "a known id creates a second job": wrap(Admission, "_known_ids", lambda original, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
-    "waiters get no reply": wrap(Waiters, "handle_job_finished", lambda notify, query, job, outcome, parts: None),
-    "waiters get the wrong outcome": wrap(
-        Waiters, "_build_result", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
+    "waiters get no reply": wrap(
+        Waiters, "handle_job_finished", lambda notify, waiters, job, outcome, child_outcomes: None
     ),
-    "results are forgotten at once": wrap(ResultStore, "add", lambda keep, memory, *args: None),
+    "waiters get the wrong outcome": wrap(
+        Waiters,
+        "_build_result",
+        lambda original, waiters, job, outcome, child_outcomes: original(waiters, job, SUCCEEDED, child_outcomes),
+    ),
+    "results are forgotten at once": wrap(ResultStore, "add", lambda original, store, *args: None),
     "a running job is reported as cancelled": wrap(JobCalls, "cancel", report_running_as_cancelled),
     "a dead letter is lost": wrap(Shard, "_apply_dead_lettered", lose_a_dead_letter),
     "a schedule skips its delay after a run": wrap(ScheduleTable, "handle_job_finished", skip_schedule_delay),
@@ -201,10 +207,10 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
     "lower priorities starve": wrap(ReadyQueue, "_priority_order", starve_lower_priorities),
     "assignments exceed the capacity": wrap(Dispatcher, "_free_capacity", assign_one_too_many),
-    "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda ended, *args: None),
+    "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda original, *args: None),
     "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
-    "delayed jobs never become due": wrap(Shard, "take_due", lambda due, shard, now_ms, most: []),
-    "a ready job is never assigned": wrap(Dispatcher, "process_pending", lambda settle, dispatcher, now_ms: None),
+    "delayed jobs never become due": wrap(Shard, "take_due", lambda original, shard, now_ms, max_count: []),
+    "a ready job is never assigned": wrap(Dispatcher, "process_pending", lambda original, dispatcher, now_ms: None),
 }
 
 
@@ -216,17 +222,17 @@ MEMBERSHIP_MUTATIONS: dict[str, Patch] = {
     "a sequenced message is delivered twice": wrap(Link, "receive", deliver_twice),
     "unacknowledged messages are not resent": wrap(Link, "_flush_session", never_resend),
     "messages do not count as liveness": wrap(
-        FailureDetector, "record_contact", lambda original, probing, row, now_ms: None
+        FailureDetector, "record_contact", lambda original, detector, member, now_ms: None
     ),
     "a local pause counts as peer silence": wrap(FailureDetector, "detect_pause", ignore_local_pause),
     "an accepted probe counts as refused": wrap(FailureDetector, "handle_probe_result", treat_probes_as_refused),
-    "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, probing: None),
+    "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, detector: None),
     "differing member lists are not compared": wrap(
-        Joining, "compare_views", lambda on_view, joining, row, now_ms: None
+        Joining, "compare_views", lambda original, joining, member, now_ms: None
     ),
     "join requests are not retried": wrap(Joining, "_retry", lambda retry, joining, now_ms: None),
     "a node declared dead is not notified": wrap(
-        Joining, "notify_dead_sender", lambda on_ghost, joining, gone, now_ms: None
+        Joining, "notify_dead_sender", lambda original, joining, departed, now_ms: None
     ),
 }
 METHODS: dict[str, Patch] = {**MEMBERSHIP_MUTATIONS, **ENGINE_MUTATIONS}

@@ -35,7 +35,7 @@ def hashable_scalars(*, nan: bool) -> st.SearchStrategy[Any]:
         st.text(),
         st.binary(),
         st.datetimes(timezones=zones),
-        st.datetimes(timezones=zones).map(lambda moment: moment.replace(fold=1)),
+        st.datetimes(timezones=zones).map(lambda value: value.replace(fold=1)),
         st.dates(),
         st.times(timezones=zones),
         st.timedeltas(),
@@ -63,32 +63,32 @@ VALUES = st.recursive(
 )
 
 
-def is_identical(one: Any, other: Any) -> bool:
+def is_identical(first: Any, second: Any) -> bool:
     """Return whether two values are equal and have the same types at every level."""
-    if type(one) is not type(other):
+    if type(first) is not type(second):
         return False
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(is_identical, one, other))
-    if isinstance(one, dict):
-        return is_identical(list(one.items()), list(other.items()))  # The order must match too.
-    if isinstance(one, set | frozenset):
-        return len(one) == len(other) and all(any(is_identical(a, b) for b in other) for a in one)
-    if isinstance(one, float | Decimal):
-        return repr(one) == repr(other)  # This distinguishes -0.0 from 0.0, and different NaNs.
-    if isinstance(one, datetime | time) and one.tzinfo is not None:
+    if isinstance(first, list | tuple):
+        return len(first) == len(second) and all(map(is_identical, first, second))
+    if isinstance(first, dict):
+        return is_identical(list(first.items()), list(second.items()))  # The order must match too.
+    if isinstance(first, set | frozenset):
+        return len(first) == len(second) and all(any(is_identical(a, b) for b in second) for a in first)
+    if isinstance(first, float | Decimal):
+        return repr(first) == repr(second)  # This distinguishes -0.0 from 0.0, and different NaNs.
+    if isinstance(first, datetime | time) and first.tzinfo is not None:
         return (
-            one.replace(tzinfo=None) == other.replace(tzinfo=None)
-            and one.fold == other.fold
-            and one.utcoffset() == other.utcoffset()
-            and same_zone(one.tzinfo, other.tzinfo)
+            first.replace(tzinfo=None) == second.replace(tzinfo=None)
+            and first.fold == second.fold
+            and first.utcoffset() == second.utcoffset()
+            and same_zone(first.tzinfo, second.tzinfo)
         )
-    return bool(one == other) and getattr(one, "fold", 0) == getattr(other, "fold", 0)
+    return bool(first == second) and getattr(first, "fold", 0) == getattr(second, "fold", 0)
 
 
-def same_zone(one: Any, other: Any) -> bool:
-    if isinstance(one, ZoneInfo):
-        return one is other
-    return type(one) is type(other) and repr(one) == repr(other)
+def same_zone(first: Any, second: Any) -> bool:
+    if isinstance(first, ZoneInfo):
+        return first is second
+    return type(first) is type(second) and repr(first) == repr(second)
 
 
 # --- properties ---------------------------------------------------------------------------------------------------

@@ -102,7 +102,9 @@ class JobMachine(RuleBasedStateMachine):
     def dead_letter(self, job: JobId) -> None:
         known = self.close(job)
         dead = [
-            one for one, other in self.known.items() if (other.state, other.shard_name) == ("dead", known.shard_name)
+            dead_job
+            for dead_job, other in self.known.items()
+            if (other.state, other.shard_name) == ("dead", known.shard_name)
         ]
         if len(dead) == LIMITS.dead_max_count:
             del self.known[dead[0]]
@@ -125,9 +127,7 @@ class JobMachine(RuleBasedStateMachine):
             if known.is_unsplit_broadcast and self.is_ready(known):
                 if self.capacity:
                     known.state = "broadcast"
-                    self.known[child_job_id(job, ME.incarnation.node)] = ModelJob(
-                        "clean", known.shard_name, parent=job
-                    )
+                    self.known[child_job_id(job, ME.incarnation.node)] = ModelJob("clean", known.shard_name, parent=job)
                 else:
                     del self.known[job]
         for run in self.node.starts:

@@ -102,9 +102,9 @@ def possible_entries(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: i
 
 def apply_choices(log: ShardLog, choices: Choices, at_ms: int) -> None:
     shard = log.shard
-    for number, (which, choice, flag) in enumerate(choices):
+    for number, (job_index, choice, flag) in enumerate(choices):
         jobs = [*IDS, *(child for broadcast in shard.broadcasts.values() for child in broadcast.pending)]
-        entries = possible_entries(shard, jobs[which % len(jobs)], choice, flag, at_ms + number)
+        entries = possible_entries(shard, jobs[job_index % len(jobs)], choice, flag, at_ms + number)
         if entries:
             log.append(entries[choice % len(entries)])
     shard.finished.clear()
@@ -129,9 +129,9 @@ def job_states(shard: Shard) -> dict[JobId, tuple[object, ...]]:
 
 @given(steps)
 @search_settings(150)
-def test_exported_chunks_reproduce_the_shard(said: Choices) -> None:
+def test_exported_chunks_reproduce_the_shard(choices: Choices) -> None:
     log = ShardLog(Shard("own", A, 1, LIMITS))
-    apply_choices(log, said, 1_000)
+    apply_choices(log, choices, 1_000)
     copy = copy_of(log.shard, A).shard
     copy.check()
     assert job_states(copy) == job_states(log.shard)
@@ -159,7 +159,9 @@ def test_diverged_shards_merge_without_losing_jobs(
     apply_choices(one, of_one, 2_000)
     apply_choices(other, of_other, 2_000)
     before = {"one": job_states(one.shard), "other": job_states(other.shard)}
-    ended = {name: {job for job in IDS if job in item.shard.results} for name, item in (("one", one), ("other", other))}
+    finished = {
+        name: {job for job in IDS if job in item.shard.results} for name, item in (("one", one), ("other", other))
+    }
     replica = copy_of(other.shard, C).shard
     entries: list[Entry] = []
     other.on_append = lambda number, entry: entries.append(entry)
@@ -175,7 +177,7 @@ def test_diverged_shards_merge_without_losing_jobs(
     after = job_states(shard)
     for job in IDS:
         was = [before[name].get(job) for name in ("one", "other")]
-        has_finished = [job in ended[name] for name in ("one", "other")]
+        has_finished = [job in finished[name] for name in ("one", "other")]
         states = [None if item is None else item[0] for item in was]
         is_live = [item is not None and item is not JobState.DEAD for item in states]
         if any(is_live) and not any(has_finished):
@@ -186,7 +188,7 @@ def test_diverged_shards_merge_without_losing_jobs(
             assert job not in after or after[job][0] is JobState.DEAD
         if job in dead and JobState.DEAD in states and any(is_live):
             assert after[job][0] is not JobState.DEAD, (job, states)
-        if JobState.DEAD in states and not any(has_finished[place] and states[place] is None for place in (0, 1)):
+        if JobState.DEAD in states and not any(has_finished[side] and states[side] is None for side in (0, 1)):
             assert job in after, (job, states, has_finished)
 
 
@@ -237,13 +239,13 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     assert log.shard.schedules["tick"].number == 4
 
 
-@pytest.mark.parametrize("how", ["worker is gone", "worker lacks the job"])
-def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> None:
+@pytest.mark.parametrize("case", ["worker is gone", "worker lacks the job"])
+def test_outdated_occurrence_that_may_have_started_is_not_repeated(case: str) -> None:
     log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
-    if how == "worker is gone":
+    if case == "worker is gone":
         requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD, is_progress_unknown=True)
     else:
         member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
@@ -288,20 +290,20 @@ def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
 
 
 @pytest.mark.parametrize("retried", ["one", "other"])
-@pytest.mark.parametrize("far", [False, True])
-def test_dead_letter_retried_on_either_side_runs_again(retried: str, far: bool) -> None:
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_dead_letter_retried_on_either_side_runs_again(retried: str, is_assigned: bool) -> None:
     job, header = JobId(1), Header("mail")
     one = ShardLog(Shard("own", A, 1, LIMITS))
     for entry in (Put(header, [(job, b"12")], 1_000), Assigned([job], A), DeadLettered(job, FAILED, 1_010)):
         one.append(entry)
     other = copy_of(one.shard, B)
     (one if retried == "one" else other).append(Revived(job))
-    if far:
+    if is_assigned:
         (one if retried == "one" else other).append(Assigned([job], C))
     for chunk in (*export_jobs(one.shard, [job]), *export_results(one.shard, [job]), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
-    assert other.shard.state(job) is (JobState.ASSIGNED if far else JobState.READY)
+    assert other.shard.state(job) is (JobState.ASSIGNED if is_assigned else JobState.READY)
     assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 

@@ -185,25 +185,25 @@ class ClusterMachine(RuleBasedStateMachine):
     def block(self, index: int, duration_ms: int) -> None:
         self.if_alive(index, lambda node: node.loop.block(duration_ms))
 
-    @rule(one=HOSTS, other=HOSTS)
-    def cut_one_way(self, one: int, other: int) -> None:
-        if one != other:
-            self.simulation.routes.cut(self.simulation.addresses[one].name, self.simulation.addresses[other].name)
+    @rule(first=HOSTS, second=HOSTS)
+    def cut_one_way(self, first: int, second: int) -> None:
+        if first != second:
+            self.simulation.routes.cut(self.simulation.addresses[first].name, self.simulation.addresses[second].name)
 
-    @rule(one=HOSTS, other=HOSTS)
-    def heal(self, one: int, other: int) -> None:
+    @rule(first=HOSTS, second=HOSTS)
+    def heal(self, first: int, second: int) -> None:
         self.do(
             lambda: self.simulation.routes.heal(
-                self.simulation.addresses[one].name, self.simulation.addresses[other].name
+                self.simulation.addresses[first].name, self.simulation.addresses[second].name
             )
         )
 
-    @rule(one=HOSTS, other=HOSTS)
-    def lose_connections(self, one: int, other: int) -> None:
-        if one != other:
+    @rule(first=HOSTS, second=HOSTS)
+    def lose_connections(self, first: int, second: int) -> None:
+        if first != second:
             self.do(
                 lambda: self.simulation.network.break_connections(
-                    self.simulation.addresses[one].name, self.simulation.addresses[other].name
+                    self.simulation.addresses[first].name, self.simulation.addresses[second].name
                 )
             )
 

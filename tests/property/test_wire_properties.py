@@ -126,8 +126,8 @@ def test_damaged_bytes_decode_or_are_refused(frame: Frame, draw: st.DataObject) 
 @search_settings(300)
 def test_frame_with_an_arbitrary_field_decodes_or_is_refused(frame: Frame, draw: st.DataObject) -> None:
     """Well-formed msgpack of the wrong shape exercises the type and length checks."""
-    row = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
-    inner = row
+    fields = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
+    inner = fields
     while True:
         index = draw.draw(st.integers(0, len(inner) - 1))
         deeper = inner[index]
@@ -143,7 +143,7 @@ def test_frame_with_an_arbitrary_field_decodes_or_is_refused(frame: Frame, draw:
             inner.append(draw.draw(JUNK))
         case _:
             inner[index] = draw.draw(JUNK)
-    decode_or_refuse(HEADER + packb(row))
+    decode_or_refuse(HEADER + packb(fields))
 
 
 def decode_or_refuse(data: bytes) -> None:

@@ -283,7 +283,7 @@ def test_loss_is_exempt_if_primary_dies_right_after_joining() -> None:
     first, other = simulation.live_nodes
     assert simulation.cluster_checker is not None
     fault_history = simulation.cluster_checker.fault_history
-    first.seeds([simulation.addresses[1].endpoint])
+    first.update_seeds([simulation.addresses[1].endpoint])
     simulation.run_until(40_000_000, lambda: fault_history.met_at_us(first, other) <= simulation.now_us)
     assert [len(node.engine.members(node.clock.now_ms())) for node in simulation.live_nodes] == [2, 2]
     first.exit(killed=True)

@@ -42,8 +42,8 @@ def test_seeds_cover_the_disk_situations() -> None:
 
 
 def test_majority_mode_can_be_combined_with_disks() -> None:
-    worlds = [Simulation(seed, disks="all") for seed in MAJORITY]
-    assert all(simulation.options.limits.majority and simulation.disks is not None for simulation in worlds)
+    simulations = [Simulation(seed, disks="all") for seed in MAJORITY]
+    assert all(simulation.options.limits.majority and simulation.disks is not None for simulation in simulations)
 
 
 def first_violation(seeds: range) -> str:

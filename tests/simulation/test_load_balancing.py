@@ -140,9 +140,9 @@ def test_creating_an_occurrence_needs_no_extra_message() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
     take_message_counts(cluster)
-    begun = len(cluster.started_runs)
+    started_count = len(cluster.started_runs)
     cluster.run(20_000)
-    occurrences_count = len(cluster.started_runs) - begun
+    occurrences_count = len(cluster.started_runs) - started_count
     counts = take_message_counts(cluster)
     assert occurrences_count >= 15
     assert counts.keys() <= {AppendEntries, ReplicaAck, AssignJobs, RunsStarted, RunsFinished, ReportsAcked}
@@ -201,18 +201,14 @@ def test_new_members_share_a_backlog_evenly() -> None:
         peer.run_duration_ms = 100
         peer.define(T)
     cluster.until(lambda: all(len(item.member_names) == 10 for item in cluster.peers.values()), 20_000)
-    begun = len(cluster.started_runs)
+    started_count = len(cluster.started_runs)
     cluster.until(lambda: len(cluster.started_runs) == len(jobs), 60_000)
     assert cluster.repeated_jobs(jobs) == set()
-    after = Counter(item.peer for item in cluster.started_runs[begun:])
+    after = Counter(item.peer for item in cluster.started_runs[started_count:])
     fair = sum(after.values()) / 10
     assert all(0.75 * fair <= after[name] <= 1.25 * fair for name in cluster.peers), after
     returned = Counter(
-        assignment.job
-        for frame in cluster.frames
-        for item in frame.reliable
-        if isinstance(item, ReturnJobs)
-        for assignment in item.assignments
+        job for frame in cluster.frames for item in frame.reliable if isinstance(item, ReturnJobs) for job in item.jobs
     )
     moves = count_assignments(cluster.frames) + returned
     assert max(moves.values()) <= 2
@@ -235,8 +231,8 @@ def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None
     for at_ms, action in moments:
         cluster.run(began_ms + at_ms - cluster.now_ms)
         if action == "kill":
-            ended = {item.peer for item in cluster.started_runs if item.run.job not in peers[item.peer].executing}
-            ran_before_death = ended & {victim}
+            finished_on = {item.peer for item in cluster.started_runs if item.run.job not in peers[item.peer].executing}
+            ran_before_death = finished_on & {victim}
             cluster.kill(victim)
         elif action == "block":
             peers[blocked].blocked_since_ms = cluster.now_ms

@@ -27,7 +27,7 @@ def test_only_the_majority_side_starts_jobs(seed: int) -> None:
 
 def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Majority, "has_lease", property(lambda self: True, lambda self, value: None), raising=False)
-    assert any("the quorum is" in run_seed(seed).trace for seed in PARTITION_SEEDS)
+    assert any("the quorum is" in run_seed(seed).violation for seed in PARTITION_SEEDS)
 
 
 def test_low_seeds_never_use_majority_mode() -> None:

@@ -129,7 +129,7 @@ def test_replica_revives_dead_letter_after_its_id_expired() -> None:
 
 def test_waiter_gets_a_reply_when_next_occurrence_is_cancelled() -> None:
     simulation = simulation_with(PERIODIC)
-    (next_occurrence,) = [job for _, job in simulation.node.plans.next_occurrences()]
+    (next_occurrence,) = [job for _, job in simulation.node.schedule_model.next_occurrences()]
     assert ask(simulation, AwaitResult(next_occurrence)) is None
     assert ask(simulation, CancelJob(next_occurrence)) == ActionResult(True)
     assert len(simulation.local_caller.answers) == 2

@@ -201,7 +201,7 @@ def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
         ["digest", "by cron", "-", "waiting: the owner's version does not support cron"],
     ]
     run_command(node_with_status(STATUS), "schedules", "--json")
-    assert [plan["name"] for plan in json.loads(capsys.readouterr().out)] == ["tick", "tock", "rest"]
+    assert [schedule["name"] for schedule in json.loads(capsys.readouterr().out)] == ["tick", "tock", "rest"]
     run_command(node_with_status(replace(STATUS, schedules=[])), "schedules")
     assert "there are no schedules" in capsys.readouterr().err
 
@@ -300,8 +300,8 @@ def test_jobs_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     assert header.split()[:3] == ["ID", "TASK", "QUEUE"]
     assert row.split() == [format_job_id(JobId(5)), "add", "global", "-", "0", "-", "-", "a=1"]
     run_command(node, "jobs", "--json")
-    (shown,) = json.loads(capsys.readouterr().out)
-    assert (shown["id"], shown["params"]) == (format_job_id(JobId(5)), {"a": 1})
+    (printed,) = json.loads(capsys.readouterr().out)
+    assert (printed["id"], printed["params"]) == (format_job_id(JobId(5)), {"a": 1})
 
 
 def test_jobs_table_is_limited_and_reports_the_total(capsys: Capture) -> None:
@@ -322,15 +322,15 @@ def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     assert succeeded
     assert client.calls == [FindJob(NO_JOB, "order-17"), FindJob(JobId(5))]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
-    shown = dict(line.split("  ", 1) for line in fields.splitlines())
-    assert {key: value.strip() for key, value in shown.items() if key not in ("state", "enqueued")} == {
+    printed = dict(line.split("  ", 1) for line in fields.splitlines())
+    assert {key: value.strip() for key, value in printed.items() if key not in ("state", "enqueued")} == {
         "id": "order-17",
         "task": "add",
         "attempts": "3",
         "param to": "'ann'",
         "error": "JobTimedOut: after 5 s",
     }
-    assert "`zhero retry order-17` runs it again" in shown["state"]
+    assert "`zhero retry order-17` runs it again" in printed["state"]
     assert trace == "Traceback:\n  line 7\\x1b[2J\n"
     run_command(lambda call: JobList([dead], 1), "job", "order-17", "--json")
     assert json.loads(capsys.readouterr().out)["attempt"] == 3

@@ -95,8 +95,8 @@ def test_readable_secret_file_is_a_warning() -> None:
 
 
 def test_overall_level_is_the_most_severe() -> None:
-    fine, odd, bad = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
-    assert [worst_level(observed) for observed in ([], [fine], [fine, odd], [odd, bad, fine])] == [
+    ok, warning, problem = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
+    assert [worst_level(observed) for observed in ([], [ok], [ok, warning], [warning, problem, ok])] == [
         "ok",
         "ok",
         "warning",
@@ -161,14 +161,14 @@ def test_descriptor_limit_is_checked_against_cluster_size(limit: int | None, mem
 
 
 def test_unusable_runtime_directory_is_reported() -> None:
-    good, bad = (
+    good, problem = (
         RuntimeDirState("/run/zhero", True),
         RuntimeDirState("/tmp/zhero-7", True, "open to others: chmod 700 it"),
     )
-    for places, level in (((bad,), "problem"), ((good, bad), "warning"), ((good, good), "ok")):
-        result = finding_for("runtime directory", observations(runtime_dirs=places))
+    for runtime_dirs, level in (((problem,), "problem"), ((good, problem), "warning"), ((good, good), "ok")):
+        result = finding_for("runtime directory", observations(runtime_dirs=runtime_dirs))
         assert result.level == level
-        assert (result.found == bad.error) is (level != "ok")
+        assert (result.found == problem.error) is (level != "ok")
     assert (
         finding_for("runtime directory", observations(runtime_dirs=(RuntimeDirState("/run/zhero", False),) * 2)).level
         == "ok"
@@ -227,13 +227,13 @@ def test_invalid_runtime_file_is_a_warning() -> None:
 
 
 def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
-    taken = observations(settings={"bind": ONE}, bind_error=f"{ONE}: Address already in use")
-    assert finding_for("bind", taken).level == "problem"
-    assert isinstance(taken.setup, SetupState)
+    port_in_use = observations(settings={"bind": ONE}, bind_error=f"{ONE}: Address already in use")
+    assert finding_for("bind", port_in_use).level == "problem"
+    assert isinstance(port_in_use.setup, SetupState)
     for is_running, level in ((True, "ok"), (False, "problem")):
         entries = (LocalEntry(entry("web-1"), ONE, is_running),)
         result = finding_for(
-            "bind", replace(taken, setup=replace(taken.setup, entries=entries, results={ONE: REFUSED}))
+            "bind", replace(port_in_use, setup=replace(port_in_use.setup, entries=entries, results={ONE: REFUSED}))
         )
         assert result.level == level
         assert ("web-1" in result.found) is is_running

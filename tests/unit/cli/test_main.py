@@ -42,9 +42,9 @@ def test_config_schema_describes_every_setting(capsys: Capture) -> None:
 def test_config_shows_each_setting_with_its_origin(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setenv("ZHERO_WORKERS", "3")
     assert main(["config", "--json"]) == 0
-    shown = json.loads(capsys.readouterr().out)
-    assert shown["workers"] == {"value": 3, "origin": "ZHERO_WORKERS"}
-    assert shown["bind"]["origin"] == "default"
+    printed = json.loads(capsys.readouterr().out)
+    assert printed["workers"] == {"value": 3, "origin": "ZHERO_WORKERS"}
+    assert printed["bind"]["origin"] == "default"
     assert main(["config"]) == 0
     assert ["workers", "3", "ZHERO_WORKERS"] in [row.split() for row in capsys.readouterr().out.splitlines()]
 

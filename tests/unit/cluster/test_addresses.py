@@ -81,16 +81,16 @@ def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
 
 
 def test_route_to_first_remote_seed_selects_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[str] = []
+    routed_hosts: list[str] = []
 
     def towards(host: str, family: socket.AddressFamily) -> str | None:
-        asked.append(host)
+        routed_hosts.append(host)
         return "10.0.0.3" if host == "10.0.0.7" else None
 
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", towards)
     seeds = ["tcp://127.0.0.1:7050", "tcp://10.0.0.7:7040", "tcp://10.9.9.9:7040"]
     assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, seeds).endpoint == "tcp://10.0.0.3:7040"
-    assert asked == ["10.0.0.7"]
+    assert routed_hosts == ["10.0.0.7"]
 
 
 def test_interface_address_is_used_without_a_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,15 +149,15 @@ def test_localhost_resolves_to_loopback() -> None:
 
 
 @pytest.mark.parametrize(
-    ("endpoint", "near"),
+    ("endpoint", "expected"),
     [
         ("tcp://10.0.0.7:7040", "tcp://10.0.0.7:7040"),
         ("tcp://0.0.0.0:7040", "tcp://127.0.0.1:7040"),
         ("tcp://[::]:7040", "tcp://[::1]:7040"),
     ],
 )
-def test_ip_address_needs_no_lookup(endpoint: str, near: str) -> None:
-    assert asyncio.run(resolve(endpoint)) == [near]
+def test_ip_address_needs_no_lookup(endpoint: str, expected: str) -> None:
+    assert asyncio.run(resolve(endpoint)) == [expected]
 
 
 # --- probes -------------------------------------------------------------------------------------------------------
@@ -232,11 +232,11 @@ def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkey
 
 def test_remote_address_is_never_bound_as_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host with a shared virtual address may be allowed to bind addresses that it does not have."""
-    taken: list[object] = []
-    monkeypatch.setattr(socket.socket, "bind", lambda _, address: taken.append(address))
+    bound_addresses: list[object] = []
+    monkeypatch.setattr(socket.socket, "bind", lambda _, address: bound_addresses.append(address))
     assert not can_bind_locally("tcp://192.0.2.1:7040")
     assert not can_bind_locally("tcp://web-1:7040")
-    assert taken == []
+    assert bound_addresses == []
 
 
 def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.MonkeyPatch) -> None:

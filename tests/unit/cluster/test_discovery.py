@@ -30,7 +30,7 @@ class Host:
             directory.mkdir()
         monkeypatch.delenv("ZHERO_RUNTIME_DIR")
         monkeypatch.setattr(tempfile, "tempdir", str(self.temporary))
-        monkeypatch.setattr("zhero.cluster.directory.FIXED", ())
+        monkeypatch.setattr("zhero.cluster.directory.STANDARD_DIRS", ())
 
     def shell(self) -> LocalDiscovery:
         self._monkeypatch.setenv("XDG_RUNTIME_DIR", str(self.session))

@@ -45,32 +45,32 @@ def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     assert public_text(identity.public) == own
     assert zmq.curve_public(identity.secret) == identity.public
     assert repr(identity) == f"({own}, 3 allowed)"
-    ring = identity.keyring()
-    assert ring.is_per_node
-    assert ring.keys[0].server_public == identity.public
-    assert [len(mark) for mark in ring.marks] == [20] * 3
-    assert set(ring.allowed.values()) == set(ring.marks)
+    keyring = identity.keyring()
+    assert keyring.is_per_node
+    assert keyring.keys[0].server_public == identity.public
+    assert [len(mark) for mark in keyring.marks] == [20] * 3
+    assert set(keyring.allowed.values()) == set(keyring.marks)
 
 
 def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
     own, other = (make_key_file(tmp_path / name) for name in "ab")
     one, two = (read_identity(tmp_path / name, (own, other)) for name in "ab")
-    ring = one.keyring()
+    keyring = one.keyring()
     own_id, other_id = new_id(one.prefix), new_id(two.prefix)
     assert len(own_id) == 16
     assert own_id != new_id(one.prefix)
-    assert ring.is_authorized(own_id, ring.mark)
-    assert not ring.is_authorized(other_id, ring.mark)
-    assert not ring.is_authorized(other_id, "")
-    assert ring.is_authorized(other_id, ring.mark_of(other_id, "what others say"))
-    assert ring.mark_of(other_id, "") == prefix_of(two.public).hex() == two.keyring().mark
+    assert keyring.is_authorized(own_id, keyring.mark)
+    assert not keyring.is_authorized(other_id, keyring.mark)
+    assert not keyring.is_authorized(other_id, "")
+    assert keyring.is_authorized(other_id, keyring.mark_of(other_id, "what others say"))
+    assert keyring.mark_of(other_id, "") == prefix_of(two.public).hex() == two.keyring().mark
     shared = Keyring((keys_of(generate(), "shop"),))
     assert shared.is_authorized(NodeId(bytes(16)), "")
     assert shared.mark_of(other_id, "claimed") == "claimed"
 
 
 @pytest.mark.parametrize(
-    ("spoil", "why"),
+    ("damage", "message"),
     [
         ("chmod key", "read by others"),
         ("chmod list", "written by others"),
@@ -83,12 +83,12 @@ def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
         ("too many", "are required"),
     ],
 )
-def test_invalid_key_file_or_allow_list_is_refused(spoil: str, why: str, tmp_path: Path) -> None:
+def test_invalid_key_file_or_allow_list_is_refused(damage: str, message: str, tmp_path: Path) -> None:
     key, listed = tmp_path / "key", tmp_path / "allow"
     public = make_key_file(key)
     listed.write_text(public)
     allow = (str(listed),)
-    match spoil:
+    match damage:
         case "chmod key":
             key.chmod(0o640)
         case "chmod list":
@@ -107,7 +107,7 @@ def test_invalid_key_file_or_allow_list_is_refused(spoil: str, why: str, tmp_pat
             listed.write_text(make_key_file(tmp_path / "other"))
         case _:
             allow = tuple(public_text(zmq.curve_keypair()[0]) for _ in range(ALLOW_MAX_COUNT + 1))
-    with pytest.raises(ConfigError, match=why) as caught:
+    with pytest.raises(ConfigError, match=message) as caught:
         read_identity(key, allow)
     assert "zhero-node-" not in str(caught.value)
 

@@ -13,7 +13,8 @@ from zhero.cluster.project import DeploymentPaths, Project, cluster_name, deploy
 from zhero.errors import ConfigError
 
 PRINT_CLUSTER = (
-    "from zhero.settings.resolve import resolve; it = resolve().as_cluster(); print(it.name, bool(it.doubt))"
+    "from zhero.settings.resolve import resolve; cluster = resolve().as_cluster(); "
+    "print(cluster.name, bool(cluster.name_warning))"
 )
 
 
@@ -119,11 +120,11 @@ def test_deleted_working_directory_is_a_clear_error(tmp_path: Path, monkeypatch:
 def cluster_of_program(*command: str | Path, cwd: str | Path = "/", **variables: str) -> tuple[str, bool]:
     """Run a program, and return its cluster name and whether that name is a guess."""
     environment = {**os.environ, **variables}
-    shown = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, *map(str, command)], cwd=cwd, env=environment, capture_output=True, text=True, check=True
     )
-    name, doubt = shown.stdout.split()
-    return name, doubt == "True"
+    name, warning = completed.stdout.split()
+    return name, warning == "True"
 
 
 def program(folder: Path, name: str = "main.py") -> Path:

@@ -73,9 +73,9 @@ def test_invalid_secrets_are_rejected_with_a_reason(text: str, wrong: str | None
 
 def test_repr_hides_secrets() -> None:
     key = generate()
-    ring = keyring_of(Secret((key,)), "shop")
-    shown = f"{ring!r} {ring.keys!r} {Secret((key,))!r} {Secret((key, PHRASE))}"
-    hidden = [key, PHRASE, ring.keys[0].server_secret.decode(), ring.keys[0].client_secret.decode()]
+    keyring = keyring_of(Secret((key,)), "shop")
+    shown = f"{keyring!r} {keyring.keys!r} {Secret((key,))!r} {Secret((key, PHRASE))}"
+    hidden = [key, PHRASE, keyring.keys[0].server_secret.decode(), keyring.keys[0].client_secret.decode()]
     assert not [text for text in hidden if text in shown]
 
 
@@ -130,17 +130,17 @@ def test_concurrent_processes_agree_on_one_key(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == [KEY_FILE]
 
 
-@pytest.mark.parametrize("spoil", ["open", "empty", "link", "folder"])
-def test_tampered_key_file_is_refused(spoil: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("damage", ["open", "empty", "link", "folder"])
+def test_tampered_key_file_is_refused(damage: str, tmp_path: Path) -> None:
     own_secret(tmp_path)
     file = tmp_path / KEY_FILE
-    if spoil == "open":
+    if damage == "open":
         file.chmod(0o640)
-    elif spoil == "empty":
+    elif damage == "empty":
         file.write_text("")
     else:
         moved = file.rename(tmp_path / "moved")
-        if spoil == "link":
+        if damage == "link":
             file.symlink_to(moved)
         else:
             file.mkdir()

@@ -34,8 +34,8 @@ def listener(host: str = "127.0.0.1") -> tuple[socket.socket, str]:
 
 
 def write(root: Path, *entries: NodeEntry) -> LocalDiscovery:
-    for one in entries:
-        LocalDiscovery("shop", root).announce(one)
+    for item in entries:
+        LocalDiscovery("shop", root).announce(item)
     return LocalDiscovery("shop", root)
 
 

@@ -119,8 +119,8 @@ def adapter(hint: Any) -> Any:
 
 def round_trip(hint: Any, value: Any) -> Any:
     """Return the value after a round trip through its adapter and the codec."""
-    made = adapter(hint)
-    return made.load(decode(encode(made.dump(value), "params")))
+    hint_adapter = adapter(hint)
+    return hint_adapter.load(decode(encode(hint_adapter.dump(value), "params")))
 
 
 @pytest.mark.parametrize(
@@ -253,15 +253,15 @@ def test_unresolvable_annotation_still_passes_plain_data() -> None:
 
 def test_attrs_class_round_trips() -> None:
     attrs = pytest.importorskip("attrs")
-    made = attrs.make_class("Made", {"_hidden": attrs.field(type=Colour), "n": attrs.field(type=int, default=1)})
-    assert adapter(made).dump(made(hidden=Colour.RED)) == {"hidden": "red", "n": 1}
-    assert round_trip(made, made(hidden=Colour.RED)) == made(hidden=Colour.RED)
+    model_class = attrs.make_class("Made", {"_hidden": attrs.field(type=Colour), "n": attrs.field(type=int, default=1)})
+    assert adapter(model_class).dump(model_class(hidden=Colour.RED)) == {"hidden": "red", "n": 1}
+    assert round_trip(model_class, model_class(hidden=Colour.RED)) == model_class(hidden=Colour.RED)
 
 
 def test_msgspec_struct_round_trips() -> None:
     msgspec = pytest.importorskip("msgspec")
-    made = msgspec.defstruct("Made", [("colour", Colour), ("n", int, 1)])
-    assert round_trip(made, made(Colour.RED)) == made(Colour.RED)
+    model_class = msgspec.defstruct("Made", [("colour", Colour), ("n", int, 1)])
+    assert round_trip(model_class, model_class(Colour.RED)) == model_class(Colour.RED)
 
 
 def test_pydantic_model_round_trips() -> None:

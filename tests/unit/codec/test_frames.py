@@ -544,11 +544,15 @@ def encoded_ids(jobs: list[JobId]) -> bytes:
 
 def test_consecutive_ids_are_run_length_encoded() -> None:
     first = 7 << 64
-    row = [JobId(first + index) for index in range(RUN_MAX_COUNT + 2)]
+    consecutive_ids = [JobId(first + index) for index in range(RUN_MAX_COUNT + 2)]
     assert (
-        encoded_ids(row) == row[0].to_bytes(16) + bytes([RUN_MAX_COUNT - 1]) + row[RUN_MAX_COUNT].to_bytes(16) + b"\x01"
+        encoded_ids(consecutive_ids)
+        == consecutive_ids[0].to_bytes(16)
+        + bytes([RUN_MAX_COUNT - 1])
+        + consecutive_ids[RUN_MAX_COUNT].to_bytes(16)
+        + b"\x01"
     )
-    assert encoded_ids(row[:1]) == row[0].to_bytes(16) + b"\x00"
+    assert encoded_ids(consecutive_ids[:1]) == consecutive_ids[0].to_bytes(16) + b"\x00"
     assert encoded_ids([]) == b""
 
 
@@ -628,10 +632,10 @@ def test_message_count_per_frame_is_limited() -> None:
         wire.decode(bytes_of(row), TAG)
 
 
-@pytest.mark.parametrize("one", [b"\x90", b"\x80", b"\x91\x90"])
-def test_array_count_per_frame_is_limited(one: bytes) -> None:
-    count = (FRAME_MAX_BYTES - 100) // len(one)
-    data = wire.encode(HELLO, TAG)[:3] + b"\x92" + packb(TAG) + b"\xdd" + count.to_bytes(4) + one * count
+@pytest.mark.parametrize("element", [b"\x90", b"\x80", b"\x91\x90"])
+def test_array_count_per_frame_is_limited(element: bytes) -> None:
+    count = (FRAME_MAX_BYTES - 100) // len(element)
+    data = wire.encode(HELLO, TAG)[:3] + b"\x92" + packb(TAG) + b"\xdd" + count.to_bytes(4) + element * count
     with pytest.raises(wire.WireInvalid, match="arrays"):
         wire.decode(data, TAG)
 

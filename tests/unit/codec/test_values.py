@@ -212,9 +212,9 @@ def test_encoding_is_thread_safe() -> None:
     wrong: list[int] = []
 
     def work() -> None:
-        for turn in range(20):
+        for iteration in range(20):
             if encode(params, "params") != expected:
-                wrong.append(turn)
+                wrong.append(iteration)
 
     threads = [threading.Thread(target=work) for _ in range(4)]
     for thread in threads:

@@ -403,9 +403,9 @@ def test_routine_job_events_are_emitted_only_while_listening() -> None:
 
     def emitted_types() -> list[type[object]]:
         node.all_effects.clear()
-        fine, again, later, failed = node.enqueue("mail", 4)
-        node.started(fine, again, later, failed)
-        node.finished(fine)
+        succeeded, again, later, failed = node.enqueue("mail", 4)
+        node.started(succeeded, again, later, failed)
+        node.finished(succeeded)
         node.finished(again, Disposition.RETRY, delay_ms=10)
         node.finished(later, Disposition.SNOOZE, delay_ms=10)
         node.finished(failed, Disposition.DEAD)

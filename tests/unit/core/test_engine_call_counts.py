@@ -56,9 +56,9 @@ def test_call_counts_stay_within_5_percent_of_the_baseline(storage, monkeypatch)
     other.do(partial(other.engine.set_capacity, 4))
     primary.engine.listening = other.engine.listening = False
     cluster.run(1_000)
-    carry, tag = Cluster.deliver, wire.cluster_tag("calls")
+    deliver, tag = Cluster.deliver, wire.cluster_tag("calls")
     monkeypatch.setattr(
-        Cluster, "deliver", lambda *item: carry(*item[:-1], wire.decode(wire.encode(item[-1], tag), tag))
+        Cluster, "deliver", lambda *item: deliver(*item[:-1], wire.decode(wire.encode(item[-1], tag), tag))
     )
     jobs = []
 

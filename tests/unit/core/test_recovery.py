@@ -94,16 +94,16 @@ def test_only_unfinished_jobs_run_after_a_crash() -> None:
     jobs = node.put("t", 40)
     later = node.put("t", 2, delay_ms=5_000)
     cluster.run(60)
-    ended = [job for job in jobs if job in node.engine.shards.own.shard.results]
+    finished = [job for job in jobs if job in node.engine.shards.own.shard.results]
     cluster.run(10)
-    assert 4 <= len(ended) < 40
+    assert 4 <= len(finished) < 40
     crash(cluster, "a")
     node = restart(cluster, "a")
     assert node.events_of(Recovered)
     assert node.outcomes(jobs + later) == {"succeeded": 42}
     repeated = cluster.repeated_jobs(jobs + later)
     assert len(repeated) <= 8
-    assert repeated.isdisjoint(ended)
+    assert repeated.isdisjoint(finished)
     assert cluster.repeated_jobs(later) == set()
     for started in cluster.runs_of(repeated)[-len(repeated) :]:
         assert started.run.attempt == 2
@@ -237,7 +237,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 30)]
     later = cluster.peers["b"].put("t", 3, delay_ms=4_000)
     cluster.run(100)
-    ended = {job for peer in cluster.peers.values() for job in jobs if job in peer.engine.shards.own.shard.results}
+    finished = {job for peer in cluster.peers.values() for job in jobs if job in peer.engine.shards.own.shard.results}
     cluster.run(10)
     crash(cluster, *"abc")
     cluster.run(50)
@@ -248,7 +248,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     cluster.until(lambda: all(len(peer.member_names) == 3 for peer in peers))
     assert_all_succeed(cluster, peers[0], jobs + later)
     repeated = cluster.repeated_jobs(jobs + later)
-    assert repeated.isdisjoint(ended)
+    assert repeated.isdisjoint(finished)
     assert len(repeated) <= 24
     assert sum(peer.is_owner for peer in peers) == 1
     cluster.run(3_000)
@@ -513,14 +513,14 @@ def test_late_result_replaces_the_live_job_in_a_replica() -> None:
         )
     backup.journal.flush(None, 1_000)
     backup.shard.apply(done := Done([JobId(1)], [SUCCEEDED], 1_001))
-    (ended,) = export_results(backup.shard, [JobId(1)])
-    backup.replicas.handle_snapshot_chunk(backup.shard.primary, SnapshotChunk(backup.shard_id, ended, False), 1_000)
+    (finished,) = export_results(backup.shard, [JobId(1)])
+    backup.replicas.handle_snapshot_chunk(backup.shard.primary, SnapshotChunk(backup.shard_id, finished, False), 1_000)
     backup.replicas.handle_append_entries(backup.shard.primary, AppendEntries(backup.shard_id, 2, [done]), 1_000)
     backup.journal.flush(None, 1_001)
     backup.write()
     (stored,) = (segment for segment in backup.disk.read().segments if segment.shard_id == backup.shard_id)
     assert stored.contents.jobs == []
-    assert [ended.job for ended in stored.contents.results] == [1]
+    assert [finished.job for finished in stored.contents.results] == [1]
     assert stored.last_index == 2
 
 

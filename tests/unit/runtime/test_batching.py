@@ -77,14 +77,14 @@ def test_batch_is_limited_in_count_and_bytes() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("why", [Refusal.QUEUE_FULL, Refusal.PARAMS_INVALID])
-def test_refused_batch_is_resubmitted_job_by_job(why: Refusal) -> None:
+@pytest.mark.parametrize("reason", [Refusal.QUEUE_FULL, Refusal.PARAMS_INVALID])
+def test_refused_batch_is_resubmitted_job_by_job(reason: Refusal) -> None:
     async def main() -> None:
         resubmitted: list[tuple[Enqueue, Waiter]] = []
         (batch,), waiters = make_batches(
             call(1), call(2), resubmit=lambda call, waiter: resubmitted.append((call, waiter))
         )
-        batch.set_result(Refused(why, ""))
+        batch.set_result(Refused(reason, ""))
         assert resubmitted == [(call(1), waiters[0]), (call(2), waiters[1])]
 
     asyncio.run(main())

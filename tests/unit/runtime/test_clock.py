@@ -25,63 +25,63 @@ class FakeClocks:
 
 
 @pytest.fixture
-def hands() -> FakeClocks:
+def clocks() -> FakeClocks:
     return FakeClocks()
 
 
-def test_clock_starts_at_wall_time_rounded_down(hands: FakeClocks) -> None:
-    assert hands.clock().now_ms() == 1_800_000_000_123
+def test_clock_starts_at_wall_time_rounded_down(clocks: FakeClocks) -> None:
+    assert clocks.clock().now_ms() == 1_800_000_000_123
 
 
-def test_clock_advances_in_whole_milliseconds(hands: FakeClocks) -> None:
-    clock = hands.clock()
-    hands.steady += 543_210
+def test_clock_advances_in_whole_milliseconds(clocks: FakeClocks) -> None:
+    clock = clocks.clock()
+    clocks.steady += 543_210
     assert clock.now_ms() == 1_800_000_000_123
-    hands.steady += 1
+    clocks.steady += 1
     assert clock.now_ms() == 1_800_000_000_124
 
 
 @pytest.mark.parametrize("jump_ns", [-24 * HOUR_NS, 24 * HOUR_NS])
-def test_wall_clock_jump_moves_no_deadline(hands: FakeClocks, jump_ns: int) -> None:
-    clock = hands.clock()
+def test_wall_clock_jump_moves_no_deadline(clocks: FakeClocks, jump_ns: int) -> None:
+    clock = clocks.clock()
     due_at_ms = clock.now_ms() + 60_000
     delay_s = clock.seconds_until(due_at_ms)
-    hands.wall += jump_ns
+    clocks.wall += jump_ns
     assert clock.now_ms() == due_at_ms - 60_000
     assert clock.seconds_until(due_at_ms) == delay_s
 
 
-def test_wall_ms_follows_the_wall_clock(hands: FakeClocks) -> None:
-    clock = hands.clock()
-    hands.wall += HOUR_NS
+def test_wall_ms_follows_the_wall_clock(clocks: FakeClocks) -> None:
+    clock = clocks.clock()
+    clocks.wall += HOUR_NS
     assert clock.wall_ms() == pytest.approx((START_NS + HOUR_NS) / 1e6, abs=0.001)
 
 
-def test_clock_never_decreases_even_if_its_source_does(hands: FakeClocks) -> None:
-    clock = hands.clock()
-    hands.steady += 10 * HOUR_NS
+def test_clock_never_decreases_even_if_its_source_does(clocks: FakeClocks) -> None:
+    clock = clocks.clock()
+    clocks.steady += 10 * HOUR_NS
     seen = clock.now_ms()
-    hands.steady -= HOUR_NS
+    clocks.steady -= HOUR_NS
     assert clock.now_ms() == seen
-    hands.steady += HOUR_NS + 1_000_000
+    clocks.steady += HOUR_NS + 1_000_000
     assert clock.now_ms() == seen + 1
 
 
-@pytest.mark.parametrize("span_ms", [1, 7, 1_000, 86_400_000, 10 * 365 * 86_400_000])
+@pytest.mark.parametrize("duration_ms", [1, 7, 1_000, 86_400_000, 10 * 365 * 86_400_000])
 @pytest.mark.parametrize("fraction_ns", [0, 1, 456_789, 999_999])
-def test_sleeping_for_seconds_until_is_never_early(hands: FakeClocks, span_ms: int, fraction_ns: int) -> None:
-    hands.wall = START_NS // 1_000_000 * 1_000_000 + fraction_ns
-    clock = hands.clock()
-    at_ms = clock.now_ms() + span_ms
-    left_ns = span_ms * 1_000_000 - fraction_ns
+def test_sleeping_for_seconds_until_is_never_early(clocks: FakeClocks, duration_ms: int, fraction_ns: int) -> None:
+    clocks.wall = START_NS // 1_000_000 * 1_000_000 + fraction_ns
+    clock = clocks.clock()
+    at_ms = clock.now_ms() + duration_ms
+    left_ns = duration_ms * 1_000_000 - fraction_ns
     seconds = clock.seconds_until(at_ms)
     assert left_ns < seconds * 1e9 < left_ns + 2_000
-    hands.steady += int(seconds * 1e9)
+    clocks.steady += int(seconds * 1e9)
     assert clock.now_ms() >= at_ms
 
 
-def test_seconds_until_a_past_time_is_zero(hands: FakeClocks) -> None:
-    clock = hands.clock()
+def test_seconds_until_a_past_time_is_zero(clocks: FakeClocks) -> None:
+    clock = clocks.clock()
     assert clock.seconds_until(clock.now_ms()) == 0.0
     assert clock.seconds_until(0) == 0.0
 
@@ -92,22 +92,22 @@ def test_real_clock_starts_at_wall_time() -> None:
     assert before_ms - 1 <= now_ms <= time.time_ns() // 1_000_000 + 1
 
 
-def test_wall_offset_is_zero_until_wall_clock_is_set(hands: FakeClocks) -> None:
-    clock = hands.clock()
-    hands.steady += HOUR_NS
-    hands.wall += HOUR_NS
+def test_wall_offset_is_zero_until_wall_clock_is_set(clocks: FakeClocks) -> None:
+    clock = clocks.clock()
+    clocks.steady += HOUR_NS
+    clocks.wall += HOUR_NS
     assert clock.wall_offset_ms() == 0
     clock.skip(5_000)
     assert clock.wall_offset_ms() == 0
-    hands.wall -= HOUR_NS
+    clocks.wall -= HOUR_NS
     assert clock.wall_offset_ms() == -HOUR_NS // 1_000_000
 
 
-def test_wall_offset_is_unknown_after_a_slow_reading(hands: FakeClocks) -> None:
-    clock = Clock(lambda: hands.wall, itertools.count(0, 2_000_000).__next__)
+def test_wall_offset_is_unknown_after_a_slow_reading(clocks: FakeClocks) -> None:
+    clock = Clock(lambda: clocks.wall, itertools.count(0, 2_000_000).__next__)
     assert clock.wall_offset_ms() is None
 
 
-def test_clock_can_start_at_a_given_time(hands: FakeClocks) -> None:
-    clock = Clock(lambda: hands.wall, lambda: hands.steady, start_at_ms=1_000)
+def test_clock_can_start_at_a_given_time(clocks: FakeClocks) -> None:
+    clock = Clock(lambda: clocks.wall, lambda: clocks.steady, start_at_ms=1_000)
     assert (clock.now_ms(), clock.wall_offset_ms()) == (1_000, 0)

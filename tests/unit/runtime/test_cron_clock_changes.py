@@ -158,12 +158,12 @@ def test_occurrences_match_the_reference_across_clock_changes(zone: str, day: st
         found = by_zhero(expression, zone, since, until)
         assert found == reference_cron(expression, zone, since, until), expression
         for library, others in (("croniter", by_croniter), ("APScheduler", by_apscheduler)):
-            differ = set(found) ^ set(others(expression, zone, since, until))
-            for at in differ:
+            differences = set(found) ^ set(others(expression, zone, since, until))
+            for at in differences:
                 assert explain_difference(library, expression, zone, at, is_in_zhero=at in found), (
                     library,
                     expression,
                     at,
                 )
-            same[library] += not differ
+            same[library] += not differences
     assert min(same["croniter"], same["APScheduler"]) > len(EXPRESSIONS) // 2, same

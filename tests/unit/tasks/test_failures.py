@@ -119,9 +119,9 @@ def test_ineffective_retry_options_are_rejected() -> None:
     with pytest.raises(TaskInvalid, match=r"retry_on has no effect with retries=0: set retries too"):
         task(retry_on=ConnectionError)(in_a_thread.__wrapped__)
     origin: dict[str, Any] = {"name": "x", "description": "", "scope": "any", "frequency": 0, "discard_on": ValueError}
-    made = task_from({**origin, "run": in_a_thread.__wrapped__, "executor": "process"})
+    dict_task = task_from({**origin, "run": in_a_thread.__wrapped__, "executor": "process"})
     with pytest.raises(TaskInvalid, match=r"decorate it with @zhero\.task"):
-        made.handler(None)
+        dict_task.handler(None)
 
 
 def test_class_may_have_attributes_named_retry_and_discard() -> None:

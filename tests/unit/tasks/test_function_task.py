@@ -107,15 +107,15 @@ def test_partial_takes_its_description_from_its_function() -> None:
 
 
 def test_task_lacks_attributes_that_its_function_lacks() -> None:
-    made = task(name="length")(functools.partial(math.gcd, 8))
-    assert not hasattr(made, "__code__")
-    assert not inspect.iscoroutinefunction(made)
+    partial_task = task(name="length")(functools.partial(math.gcd, 8))
+    assert not hasattr(partial_task, "__code__")
+    assert not inspect.iscoroutinefunction(partial_task)
 
 
-@pytest.mark.parametrize("made", [send_email, add], ids=str)
-def test_task_is_pickled_and_copied_by_name(made: Task) -> None:
-    assert pickle.loads(pickle.dumps(made)) is made
-    assert copy.deepcopy(made) is made
+@pytest.mark.parametrize("defined_task", [send_email, add], ids=str)
+def test_task_is_pickled_and_copied_by_name(defined_task: Task) -> None:
+    assert pickle.loads(pickle.dumps(defined_task)) is defined_task
+    assert copy.deepcopy(defined_task) is defined_task
 
 
 def test_pickled_copy_keeps_its_job_options(hub: FakeHub) -> None:

@@ -135,7 +135,7 @@ def test_every_form_of_definition_is_found(tmp_path: Path) -> None:
     origin = Origin()
     """
     write(tmp_path / "forms.py", "\n".join(line[4:] for line in code.splitlines()))
-    tasks = {one.name: one for one in load(tmp_path)}
+    tasks = {item.name: item for item in load(tmp_path)}
     assert list(tasks) == ["decorated", "class", "instance", "dict", "object", "own"]
     assert tasks["instance"].handler(None).call({}) == 5
 
@@ -305,11 +305,11 @@ def test_list_may_repeat_tasks_in_any_form(tmp_path: Path) -> None:
     given = [listed, Listed, DICT_FORM, tmp_path, listed, listed.options(priority=3), Listed, DICT_FORM, str(tmp_path)]
     tasks = load(given)
     assert names(tasks) == ["listed", "class", "dict", "one"]
-    assert [one.handler(None).call({}) for one in tasks] == [1, 2, 3, None]
+    assert [item.handler(None).call({}) for item in tasks] == [1, 2, 3, None]
 
 
 def test_single_task_needs_no_list() -> None:
-    assert [names(load(one)) for one in (listed, Listed, DICT_FORM)] == [["listed"], ["class"], ["dict"]]
+    assert [names(load(item)) for item in (listed, Listed, DICT_FORM)] == [["listed"], ["class"], ["dict"]]
 
 
 def test_invalid_list_element_is_rejected() -> None:
@@ -373,7 +373,7 @@ def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
     assert reloader.changed() == set()
     assert (result_of(new, "one"), result_of(new, "two")) == (9, 2)
     assert result_of(old, "one") == 1  # the old task still works for running jobs
-    assert next(one for one in new if one.name == "two") is next(one for one in old if one.name == "two")
+    assert next(item for item in new if item.name == "two") is next(item for item in old if item.name == "two")
 
 
 def test_edit_with_same_second_and_size_is_reloaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -132,11 +132,11 @@ ENQUEUE_METHODS = {
 }
 
 
-@pytest.mark.parametrize("way", ENQUEUE_METHODS)
-def test_headers_set_at_enqueue_reach_the_run(way: str) -> None:
+@pytest.mark.parametrize("method", ENQUEUE_METHODS)
+def test_headers_set_at_enqueue_reach_the_run(method: str) -> None:
     async def main() -> None:
         async with TestNode([traced], middleware=[outer, Traced("node")]) as node:
-            assert await (await ENQUEUE_METHODS[way](node)).result(timeout=10) == HEADERS
+            assert await (await ENQUEUE_METHODS[method](node)).result(timeout=10) == HEADERS
 
     SEEN.clear()
     asyncio.run(main())
@@ -204,8 +204,8 @@ def test_carry_works_without_asyncio() -> None:
         node.stop()
 
 
-@pytest.mark.parametrize(("value", "why"), [(7, "header 'trace'=7: names and"), ("x" * 4092, "4097 bytes")])
-def test_invalid_headers_are_rejected_before_enqueueing(value: Any, why: str) -> None:
+@pytest.mark.parametrize(("value", "message"), [(7, "header 'trace'=7: names and"), ("x" * 4092, "4097 bytes")])
+def test_invalid_headers_are_rejected_before_enqueueing(value: Any, message: str) -> None:
     class Wrong(zhero.Middleware):
         @contextmanager
         def enqueue(self, context: zhero.EnqueueContext) -> Iterator[None]:
@@ -214,7 +214,7 @@ def test_invalid_headers_are_rejected_before_enqueueing(value: Any, why: str) ->
 
     async def main() -> None:
         async with TestNode([plain], workers=0, middleware=[Wrong()]) as node:
-            with pytest.raises(zhero.ParamsInvalid, match=why):
+            with pytest.raises(zhero.ParamsInvalid, match=message):
                 await plain.enqueue()
             assert await node.all_jobs() == {}
 

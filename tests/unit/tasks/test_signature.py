@@ -73,7 +73,7 @@ class Holder:
 
 
 @pytest.mark.parametrize(
-    ("function", "params", "taken"),
+    ("function", "params", "expected"),
     [
         (one_by_one, {"to": "ann"}, ("ann", "hi")),
         (one_by_one, {"subject": "x", "to": "ann"}, ("ann", "x")),
@@ -97,11 +97,11 @@ class Holder:
     ],
 )
 def test_function_receives_arguments_in_its_calling_convention(
-    function: Callable[..., Received], params: dict[str, Any], taken: Received
+    function: Callable[..., Received], params: dict[str, Any], expected: Received
 ) -> None:
     signature = Signature(function)
     signature.check("it", params)
-    assert signature.make_caller(function, "NODE")(params) == taken
+    assert signature.make_caller(function, "NODE")(params) == expected
 
 
 @pytest.mark.parametrize(

@@ -128,9 +128,9 @@ def test_class_and_decorator_have_the_same_defaults() -> None:
 
 @pytest.mark.parametrize("shape", [dict, lambda fields: SimpleNamespace(**fields)])
 def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
-    made = task_from(shape({**DICT_FORM, "toAnnounce": False}))
-    assert made.spec == TaskSpec("sayHi", "any", 1000, announce=False)
-    assert made.description == "I say hi"
+    defined_task = task_from(shape({**DICT_FORM, "toAnnounce": False}))
+    assert defined_task.spec == TaskSpec("sayHi", "any", 1000, announce=False)
+    assert defined_task.description == "I say hi"
 
 
 def test_object_definition_may_have_other_attributes() -> None:
@@ -146,9 +146,9 @@ def test_object_definition_may_have_other_attributes() -> None:
         async def run(self, api: object, params: dict[str, Any]) -> str:
             return self.greeting
 
-    made = task_from(SayHi())
-    assert made.handler(None).mode == "async"
-    assert asyncio.run(made.call({}, None)) == "hello"
+    defined_task = task_from(SayHi())
+    assert defined_task.handler(None).mode == "async"
+    assert asyncio.run(defined_task.call({}, None)) == "hello"
 
 
 def test_task_from_accepts_tasks_and_task_classes() -> None:
@@ -323,13 +323,13 @@ larger = Sized(7)
 
 
 @pytest.mark.parametrize(
-    ("made", "attribute"), [(in_a_child, "in_a_child"), (Sized(), "Sized"), (larger, "larger")], ids=str
+    ("defined_task", "attribute"), [(in_a_child, "in_a_child"), (Sized(), "Sized"), (larger, "larger")], ids=str
 )
-def test_handler_records_the_import_path_for_child_processes(made: Task, attribute: str) -> None:
-    source = made.handler(None).source
+def test_handler_records_the_import_path_for_child_processes(defined_task: Task, attribute: str) -> None:
+    source = defined_task.handler(None).source
     assert source is not None
     assert (source.module, source.path) == (__name__, __file__)
-    assert (source.attribute, source.name) == (attribute, made.name)
+    assert (source.attribute, source.name) == (attribute, defined_task.name)
 
 
 def takes_n(n: int) -> int:
@@ -337,7 +337,7 @@ def takes_n(n: int) -> int:
 
 
 @pytest.mark.parametrize(
-    ("made", "params", "result"),
+    ("defined_task", "params", "result"),
     [
         (in_a_child, {"n": 3}, 3),
         (Sized(), {}, 1),
@@ -346,16 +346,16 @@ def takes_n(n: int) -> int:
     ],
     ids=str,
 )
-def test_child_process_finds_the_task_by_import_path(made: Task, params: dict[str, Any], result: int) -> None:
-    source = made.handler(None).source
+def test_child_process_finds_the_task_by_import_path(defined_task: Task, params: dict[str, Any], result: int) -> None:
+    source = defined_task.handler(None).source
     assert source is not None
     assert find_function(source)(params) == result
 
 
 def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
-    made = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
+    defined_task = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate it with"):
-        made.handler(None)
+        defined_task.handler(None)
 
 
 def takes_params(params: dict[str, Any]) -> int:
@@ -439,12 +439,12 @@ def test_inline_run_propagates_exceptions() -> None:
 
 
 def test_inline_run_passes_the_node_as_api(hub: FakeHub) -> None:
-    made = task_from(DICT_FORM)
-    assert made.run(a=1) == "hi {'a': 1}"
-    assert made.run({"a": 1}) == "hi {'a': 1}"
+    defined_task = task_from(DICT_FORM)
+    assert defined_task.run(a=1) == "hi {'a': 1}"
+    assert defined_task.run({"a": 1}) == "hi {'a': 1}"
     other = FakeHub()
-    assert made.on(other).run(a=1) == "hi {'a': 1}"
-    assert made.run(other, {"a": 1}) == "hi {'a': 1}"
+    assert defined_task.on(other).run(a=1) == "hi {'a': 1}"
+    assert defined_task.run(other, {"a": 1}) == "hi {'a': 1}"
     assert (len(hub.logged), len(other.logged)) == (2, 2)
 
 
@@ -547,9 +547,9 @@ def test_copy_with_options_behaves_like_the_task() -> None:
         def run(self, n: int) -> int:
             return self.start + n
 
-    made = Sum(40)
-    clone = made.options(priority=1)
+    defined_task = Sum(40)
+    clone = defined_task.options(priority=1)
     assert isinstance(clone, Sum)
-    assert (clone.start, clone.run(2), clone.name, clone.definition) == (40, 42, "sum", made.definition)
+    assert (clone.start, clone.run(2), clone.name, clone.definition) == (40, 42, "sum", defined_task.definition)
     assert send_email.options(priority=1).definition is send_email.definition
     assert add.options(priority=1)(1, 2) == 3

@@ -39,14 +39,14 @@ def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_line_and_method_mutations_are_caught(jobs: str, capsys: pytest.CaptureFixture[str]) -> None:
-    some = ["a broadcast omits a member", "jobs start early"]
-    assert main(["--seeds", "12", "--jobs", jobs, *some]) == 0
-    line, why_line, method, why_method, summary = capsys.readouterr().out.splitlines()
+    names = ["a broadcast omits a member", "jobs start early"]
+    assert main(["--seeds", "12", "--jobs", jobs, *names]) == 0
+    line, line_reason, method, method_reason, summary = capsys.readouterr().out.splitlines()
     assert [line.partition("seed")[0], method.partition("seed")[0]] == ["caught by ", "caught by "]
     assert line.endswith("P5: a broadcast omits a member")
     assert method.endswith("jobs start early")
-    assert why_line.strip()
-    assert why_method.strip()
+    assert line_reason.strip()
+    assert method_reason.strip()
     assert summary == "2 of 2 caught"
 
 
@@ -69,13 +69,15 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(
-        LINES, "nothing can be read", LineMutation("P1", "dispatch.assignments", "from __future__ import annotations", "}")
+        LINES,
+        "nothing can be read",
+        LineMutation("P1", "dispatch.assignments", "from __future__ import annotations", "}"),
     )
     monkeypatch.setattr(command, "MUTATIONS", ["nothing can be read"])
     assert main(["--seeds", "1", "--jobs", "1"]) == 1
-    survived, why, _ = capsys.readouterr().out.splitlines()
+    survived, reason, _ = capsys.readouterr().out.splitlines()
     assert survived.startswith("survived 1 seeds")
-    assert why.strip().startswith("broke the simulator: ")
+    assert reason.strip().startswith("broke the simulator: ")
 
 
 def test_seed_that_fails_without_the_mutation_is_skipped(

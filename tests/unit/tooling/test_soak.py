@@ -60,8 +60,8 @@ def test_first_failure_stops_the_soak_and_prints_its_command(
 def test_commit_is_described_only_in_a_git_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "ROOT", tmp_path)
     assert soak.commit() == ""
-    who = ["-c", "user.name=a", "-c", "user.email=a@b"]
-    for command in (["init", "-q"], [*who, "commit", "-q", "--allow-empty", "-m", "a"], ["tag", "v7"]):
+    author = ["-c", "user.name=a", "-c", "user.email=a@b"]
+    for command in (["init", "-q"], [*author, "commit", "-q", "--allow-empty", "-m", "a"], ["tag", "v7"]):
         subprocess.run(["git", *command], cwd=tmp_path, check=True)
     assert soak.commit() == "v7"
 

@@ -330,9 +330,9 @@ def test_job_data_is_redacted_and_truncated(hub: EngineHub) -> None:
     dashboard = app(hub)
     row = send_request(dashboard, "/api/failed")
     assert len(row.body) < 2_000
-    whole = send_request(dashboard, "/api/job", query=f"id={job:032x}")
-    assert len(whole.body) < 30_000
-    for reply in (row, whole):
+    details = send_request(dashboard, "/api/job", query=f"id={job:032x}")
+    assert len(details.body) < 30_000
+    for reply in (row, details):
         assert reply.headers["content-type"] == "application/json"
         assert reply.headers["x-content-type-options"] == "nosniff"
         data = reply.json["job"] if "job" in reply.json else reply.json["jobs"][0]
@@ -362,7 +362,7 @@ def test_each_screen_endpoint_returns_its_data(hub: EngineHub) -> None:
     assert (mail["name"], mail["members"], mail["mean_ms"], mail["most_ms"]) == ("mail", 1, 375, 1000)
     assert tick["mean_ms"] is None
     assert send_request(dashboard, "/api/task", query="name=mail").json["params"] is None
-    assert [plan["name"] for plan in send_request(dashboard, "/api/schedules").json["tasks"]] == ["tick"]
+    assert [schedule["name"] for schedule in send_request(dashboard, "/api/schedules").json["tasks"]] == ["tick"]
     assert [member["name"] for member in send_request(dashboard, "/api/members").json["members"]] == ["n1"]
     assert send_request(dashboard, "/api/job", query="id=nothing").status == 404
     hub.node.engine.set_stack_source(lambda job: f"line {job}")

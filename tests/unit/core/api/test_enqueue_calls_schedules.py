@@ -53,14 +53,14 @@ def test_running_schedule_job_is_replaced_by_its_successor() -> None:
     assert node.started_jobs == [second]
 
 
-@pytest.mark.parametrize("how", ["changed", "removed"])
-def test_successor_is_refused_after_the_schedule_changed(how: str) -> None:
+@pytest.mark.parametrize("change", ["changed", "removed"])
+def test_successor_is_refused_after_the_schedule_changed(change: str) -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
     node.tick(1_001)
     node.started(first)
-    if how == "changed":
+    if change == "changed":
         changed = [enqueue_schedule(node, "a", 5_000)]
     else:
         assert node.ask(CancelJob(first)) is None  # The run report decides the answer.

@@ -18,8 +18,8 @@ from zhero.core.schema.requests import Accepted, Enqueue, Leave
 from zhero.core.schema.values import TaskSpec
 
 TASKS = tuple(
-    TaskSpec(then, result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), then))
-    for then in ("keep", "replace", "again")
+    TaskSpec(policy, result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), policy))
+    for policy in ("keep", "replace", "again")
 )
 RUN_DURATION_MS = 200
 
@@ -99,6 +99,6 @@ def test_newest_arguments_run_and_follow_ups_never_overlap(seed: int) -> None:
             if item.run.header.task == "again" and decode(item.run.params)["customer"] == customer
         ]
         assert len(follow_up_runs) > 10
-        for one, other in pairwise(follow_up_runs):
-            ended_ms = min(one.at_ms + RUN_DURATION_MS, stopped_at_ms.get(one.peer, 1 << 62))
-            assert other.at_ms >= ended_ms, (one, other)
+        for earlier, later in pairwise(follow_up_runs):
+            ended_ms = min(earlier.at_ms + RUN_DURATION_MS, stopped_at_ms.get(earlier.peer, 1 << 62))
+            assert later.at_ms >= ended_ms, (earlier, later)

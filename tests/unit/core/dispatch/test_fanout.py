@@ -175,10 +175,10 @@ def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
 
 def statuses(peer: Peer, job: JobId) -> dict[str, Status]:
     """Wait for a broadcast to finish, and return the status of its child jobs by member name."""
-    ended = peer.ask_and_wait(AwaitResult(job))
-    assert isinstance(ended, JobResult)
-    assert ended.children is not None
-    return {child.member.name: child.outcome.status for child in ended.children}
+    result = peer.ask_and_wait(AwaitResult(job))
+    assert isinstance(result, JobResult)
+    assert result.children is not None
+    return {child.member.name: child.outcome.status for child in result.children}
 
 
 def cluster_with_blocked_member() -> tuple[Cluster, Peer, Peer]:

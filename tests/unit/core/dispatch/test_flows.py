@@ -60,7 +60,7 @@ def result_of(peer: Peer, flow: JobId) -> Outcome:
         ([step(2)], Refusal.PARAMS_INVALID),
         ([step(1), step(2, inputs=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
         ([step(1), step(2, 1, each="x")], Refusal.PARAMS_INVALID),
-        ([step(1, element=True)], Refusal.PARAMS_INVALID),
+        ([step(1, is_element=True)], Refusal.PARAMS_INVALID),
         ([step(1, delay_ms=-1)], Refusal.PARAMS_INVALID),
         ([step(1)] * 10_001, Refusal.TOO_LARGE),
     ],

@@ -63,10 +63,10 @@ def occurrences(cluster: Cluster) -> Counter[int]:
 
 
 def partition(cluster: Cluster, *half: str) -> None:
-    for one in half:
+    for name in half:
         for other in cluster.peers:
             if other not in half:
-                cluster.cut(one, other)
+                cluster.cut(name, other)
 
 
 # --- leaving ------------------------------------------------------------------------------------------------------
@@ -196,10 +196,10 @@ def test_result_request_arriving_with_handoff_is_answered(
     a.put("t", 8, delay_ms=1)
     cluster.run(50)
     job = next(iter(a.executing))  # the node stays until this job finishes
-    held: list[tuple[Peer, str, Frame]] = []
+    delayed_frames: list[tuple[Peer, str, Frame]] = []
 
     def hold(sender: Peer, endpoint: str, frame: Frame) -> None:
-        held.append((sender, endpoint, frame))
+        delayed_frames.append((sender, endpoint, frame))
 
     monkeypatch.setattr(cluster, "deliver", hold)  # delay all frames except heartbeats
     a.ask(Leave(8_000))
@@ -207,11 +207,11 @@ def test_result_request_arriving_with_handoff_is_answered(
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
     monkeypatch.undo()
-    (leaves, *offered), first = held[0][2].reliable, held[0][2]
-    cluster.deliver(a, held[0][1], replace(first, reliable=[leaves]))
+    (leaves, *offered), first = delayed_frames[0][2].reliable, delayed_frames[0][2]
+    cluster.deliver(a, delayed_frames[0][1], replace(first, reliable=[leaves]))
     cluster.run(5)
-    cluster.deliver(a, held[0][1], replace(first, reliable=offered, first_sequence=first.first_sequence + 1))
-    for given in held[1:]:
+    cluster.deliver(a, delayed_frames[0][1], replace(first, reliable=offered, first_sequence=first.first_sequence + 1))
+    for given in delayed_frames[1:]:
         cluster.deliver(*given)
     cluster.until(lambda: ref in a.replies)
     answer = a.replies[ref]
@@ -431,7 +431,7 @@ def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: i
     assert isinstance(peer.answer, Accepted)
     peer.stopped = True
     cluster.run(15_000)
-    assert any(fact.member.name == name for fact in cluster.peers["c"].events_of(PeerDied))
+    assert any(event.member.name == name for event in cluster.peers["c"].events_of(PeerDied))
     peer.stopped = False
     cluster.run(60_000)
     assert peer.events_of(Rejoined)
@@ -714,13 +714,13 @@ def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
     a, b, _ = cluster.peers.values()
     jobs = a.put("t", 6)
     cluster.run(100)
-    held = set(b.executing)
-    assert held
+    executing = set(b.executing)
+    assert executing
     b.stopped = True
     cluster.until(lambda: bool(a.events_of(PeerDied)), 20_000)
     cluster.run(1_000)
     b.stopped = False
-    cluster.until(lambda: held.isdisjoint(b.executing), 5_000)
+    cluster.until(lambda: executing.isdisjoint(b.executing), 5_000)
     assert b.events_of(Rejoined)
     assert a.outcomes(jobs, 200_000) == {"succeeded": 6}
 
@@ -812,12 +812,12 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
     a.stopped = True
     b.blocked_since_ms = c.blocked_since_ms = None
     cluster.run(150_000)
-    begun = len(cluster.started_runs)
-    assert begun >= 5
+    started_count = len(cluster.started_runs)
+    assert started_count >= 5
     a.stopped = False
     cluster.run(15_000)
     assert a.events_of(Rejoined)
-    assert len(cluster.started_runs) == begun
+    assert len(cluster.started_runs) == started_count
     assert live_jobs(cluster) == 0
     assert jobs
 
@@ -931,19 +931,19 @@ def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
 def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: int) -> None:
     """The survivor lacked capacity for both, and returned jobs to primaries that were already handing off."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1, slots=0)
-    stays, *leave = cluster.peers.values()
+    remaining, *leavers = cluster.peers.values()
     cluster.latency_ms = way_ms
-    jobs = [job for peer in leave for job in peer.put("t", 12)]
+    jobs = [job for peer in leavers for job in peer.put("t", 12)]
     cluster.run(500)
-    stays.do(partial(stays.engine.set_capacity, slots))
+    remaining.do(partial(remaining.engine.set_capacity, slots))
     cluster.run(20)
-    for peer in leave:
+    for peer in leavers:
         peer.ask(Leave(10_000))
-    cluster.until(lambda: all(isinstance(peer.answer, LeaveResult) for peer in leave))
+    cluster.until(lambda: all(isinstance(peer.answer, LeaveResult) for peer in leavers))
     cluster.run(way_ms + 1)
-    for peer in leave:
+    for peer in leavers:
         cluster.kill(peer.name)
-    cluster.until(lambda: not stays.engine.shards.jobs_count, 1_000)
+    cluster.until(lambda: not remaining.engine.shards.jobs_count, 1_000)
     assert (len(cluster.runs_of(jobs)), cluster.repeated_jobs(jobs)) == (24, set())
 
 

@@ -38,7 +38,7 @@ def test_single_node_is_owner_from_the_start() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.is_owner
-    assert [(fact.epoch, fact.is_self) for fact in a.events_of(OwnerChanged)] == [(1, True)]
+    assert [(event.epoch, event.is_self) for event in a.events_of(OwnerChanged)] == [(1, True)]
 
 
 def test_node_claims_no_ownership_while_looking_for_seeds() -> None:

@@ -142,7 +142,7 @@ def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
     a = start(cluster, "a", "b", works_ms=1_000)
     cluster.until(lambda: primaries(cluster, jobs) == {"a"}, 4_000)  # `a` stops waiting for `c` when `b` does
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-    assert [fact for fact in b.events_of(TakeoverCompleted) if fact.jobs] == []
+    assert [event for event in b.events_of(TakeoverCompleted) if event.jobs] == []
     assert cluster.repeated_jobs(jobs) == set()
 
 

@@ -56,10 +56,10 @@ def test_primary_kill_repeats_only_jobs_running_on_it(primary: str, after_ms: in
     were_running = set(peer.executing)
     cluster.kill(primary)
     cluster.run(10_000)
-    one, other = survivors(cluster)
+    survivor, other = survivors(cluster)
     if accepted or cluster.runs_of(jobs):
         assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
-        assert one.outcomes(jobs) == other.outcomes(jobs) == {"succeeded": 200}
+        assert survivor.outcomes(jobs) == other.outcomes(jobs) == {"succeeded": 200}
     assert cluster.repeated_jobs(jobs) <= were_running
     assert is_drained(cluster)
     for begun in cluster.runs_of(cluster.repeated_jobs(jobs)):
@@ -180,8 +180,8 @@ def test_crash_count_survives_death_of_the_primary() -> None:
         cluster.kill(ran)
     cluster.run(5_000)
     assert len(cluster.runs_of([job])) == 3
-    one, *_ = survivors(cluster)
-    assert one.outcomes([job]) == {"crashed": 1}
+    survivor, *_ = survivors(cluster)
+    assert survivor.outcomes([job]) == {"crashed": 1}
 
 
 @pytest.mark.parametrize("victim", ["primary", "worker"])
@@ -201,8 +201,8 @@ def test_at_most_once_job_is_lost_with_its_worker(victim: str) -> None:
     cluster.run(10)
     cluster.kill(ran)
     cluster.run(5_000)
-    one, *_ = survivors(cluster)
-    assert one.outcomes([job]) == {"lost": 1}
+    survivor, *_ = survivors(cluster)
+    assert survivor.outcomes([job]) == {"lost": 1}
     assert len(cluster.runs_of([job])) == 1
 
 
@@ -211,12 +211,12 @@ def test_unstarted_at_most_once_jobs_run_after_takeover() -> None:
     a = cluster.peers["a"]
     jobs = a.put("once", 60)
     cluster.run(20)
-    begun = {started.run.job for started in cluster.runs_of(jobs)}
-    assert len(begun) < 60
+    started_jobs = {started.run.job for started in cluster.runs_of(jobs)}
+    assert len(started_jobs) < 60
     cluster.kill("a")
     cluster.run(20_000)
-    one, other = survivors(cluster)
-    ends = one.outcomes(jobs)
+    survivor, other = survivors(cluster)
+    ends = survivor.outcomes(jobs)
     assert not cluster.repeated_jobs(jobs)
     assert ends["succeeded"] + ends["lost"] == 60
     assert ends["lost"] <= 8
@@ -247,8 +247,8 @@ def test_broadcast_children_run_once_after_primary_is_killed() -> None:
     cluster.run(100)
     cluster.kill("a")
     cluster.run(5_000)
-    one, _ = survivors(cluster)
-    answer = one.ask_and_wait(AwaitResult(job))
+    survivor, _ = survivors(cluster)
+    answer = survivor.ask_and_wait(AwaitResult(job))
     assert isinstance(answer, JobResult)
     assert {child.member.name: child.outcome.status for child in answer.children or ()} == {
         "a": Status.LOST,
@@ -355,12 +355,12 @@ def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
     cluster.kill("b")
     cluster.kill(dead[0])
     cluster.run(20_000)
-    one, *_ = survivors(cluster)
+    survivor, *_ = survivors(cluster)
     for job in jobs:
-        answer = one.ask_and_wait(AwaitResult(job))
+        answer = survivor.ask_and_wait(AwaitResult(job))
         assert isinstance(answer, JobResult) or (isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB)
-    (job,) = one.put("t")
-    assert one.outcomes([job]) == {"succeeded": 1}
+    (job,) = survivor.put("t")
+    assert survivor.outcomes([job]) == {"succeeded": 1}
 
 
 def test_result_missed_by_dead_primary_reaches_new_primary() -> None:
@@ -376,8 +376,8 @@ def test_result_missed_by_dead_primary_reaches_new_primary() -> None:
     cluster.run(100)
     cluster.kill("a")
     cluster.run(10_000)
-    one, _ = survivors(cluster)
-    assert one.outcomes(jobs) == {"succeeded": 8}
+    survivor, _ = survivors(cluster)
+    assert survivor.outcomes(jobs) == {"succeeded": 8}
     assert len(cluster.runs_of(jobs)) == 8
 
 
@@ -387,30 +387,30 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
     for peer in (cluster.peers["b"], cluster.peers["c"]):
         peer.do(partial(peer.engine.set_capacity, 0))
     cluster.run(1_000)
-    waits, dies = a.put("t", 2)
+    waiting, failing = a.put("t", 2)
     cluster.run(10)
-    _finish(a, waits, retry_in_ms=2_000)
-    _finish(a, dies)
+    _finish(a, waiting, retry_in_ms=2_000)
+    _finish(a, failing)
     cluster.run(50)
     cluster.kill("a")
     cluster.run(1_500)
-    one, other = survivors(cluster)
-    listed = one.ask_and_wait(FindJob(waits))
+    survivor, other = survivors(cluster)
+    listed = survivor.ask_and_wait(FindJob(waiting))
     assert isinstance(listed, JobList)
     assert [info.state for info in listed.jobs] == [JobState.DELAYED]
-    listed = other.ask_and_wait(FindJob(dies))
+    listed = other.ask_and_wait(FindJob(failing))
     assert isinstance(listed, JobList)
     assert [info.state for info in listed.jobs] == [JobState.DEAD]
-    for peer in (one, other):
+    for peer in (survivor, other):
         peer.do(partial(peer.engine.set_capacity, 4))
     cluster.run(3_000)
-    runs = [run for peer in (one, other) for run in peer.runs]
-    assert [(run.job, run.attempt, run.tries) for run in runs] == [(waits, 2, 2)]
+    runs = [run for peer in (survivor, other) for run in peer.runs]
+    assert [(run.job, run.attempt, run.tries) for run in runs] == [(waiting, 2, 2)]
 
 
 def _finish(peer: Peer, job: JobId, retry_in_ms: int = 0) -> None:
-    verdict = Disposition.RETRY if retry_in_ms else Disposition.DEAD
-    report = RunReport(job, 1, verdict, Outcome(Status.FAILED), retry_in_ms)
+    disposition = Disposition.RETRY if retry_in_ms else Disposition.DEAD
+    report = RunReport(job, 1, disposition, Outcome(Status.FAILED), retry_in_ms)
     peer.do(partial(peer.engine.handle_finished, [report]))
 
 
@@ -420,15 +420,20 @@ def test_jobs_survive_two_primaries_killed_together() -> None:
     cluster.run(40)
     followed = {name: list(cluster.peers[name].engine.shards.own.backups) for name in "abc"}
     names = {peer.incarnation: name for name, peer in cluster.peers.items()}
-    dead = next((one, two) for one in "abc" for two in "abcde" if one != two and names[followed[one][0]] != two)
+    dead = next(
+        (survivor, two)
+        for survivor in "abc"
+        for two in "abcde"
+        if survivor != two and names[followed[survivor][0]] != two
+    )
     for name in dead:
         cluster.kill(name)
     cluster.run(20_000)
-    one, *_ = survivors(cluster)
+    survivor, *_ = survivors(cluster)
     for name, put in jobs.items():
         (backup,) = followed[name]
         if name not in dead or names[backup] not in dead:
-            assert one.outcomes(put) == {"succeeded": 80}, name
+            assert survivor.outcomes(put) == {"succeeded": 80}, name
     assert is_drained(cluster)
 
 
@@ -491,7 +496,7 @@ def test_gradual_import_of_large_shard_survives_interruptions(interruption: str)
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
     cluster.run(200)
-    ended = {job for job in jobs if job not in a.engine.shards.own.shard}
+    finished = {job for job in jobs if job not in a.engine.shards.own.shard}
     if interruption == "primary returns":
         a.stopped = True
     else:
@@ -502,7 +507,7 @@ def test_gradual_import_of_large_shard_survives_interruptions(interruption: str)
         return [
             peer
             for peer in others
-            if 0 < sum(job in peer.engine.shards.own.shard for job in jobs) < 400 - len(ended) - 50
+            if 0 < sum(job in peer.engine.shards.own.shard for job in jobs) < 400 - len(finished) - 50
         ]
 
     while not importing_peers():
@@ -514,7 +519,7 @@ def test_gradual_import_of_large_shard_survives_interruptions(interruption: str)
     cluster.run(40_000)
     for peer in survivors(cluster):
         assert peer.outcomes(jobs) == {"succeeded": 400}
-    assert not cluster.repeated_jobs(ended)
+    assert not cluster.repeated_jobs(finished)
     assert is_drained(cluster)
 
 
@@ -649,5 +654,5 @@ def test_at_most_once_jobs_are_imported_in_one_step() -> None:
     cluster.kill("a")
     while not any(peer.events_of(TakeoverCompleted) for peer in survivors(cluster)):
         cluster.run(1)
-        held = [len(peer.engine.shards.own.shard) for peer in survivors(cluster)]
-        assert sorted(held) in ([0, 0], [0, 100])
+        job_counts = [len(peer.engine.shards.own.shard) for peer in survivors(cluster)]
+        assert sorted(job_counts) in ([0, 0], [0, 100])

@@ -166,9 +166,9 @@ def test_bulk_export_matches_export_of_single_jobs(has_children: bool) -> None:
     store.add_tombstone(jobs[8], 104)
     store.drop(jobs[1])
     requested = jobs[::2] + jobs[1::2]
-    each, many = Chunk(), Chunk()
+    individually, many = Chunk(), Chunk()
     for job in requested:
-        store.export(job, each)
+        store.export(job, individually)
     store.export_all(requested, many)
     assert (len(many.results), len(many.keyed_ids), len(many.tombstones)) == (6, 2, 1)
-    assert many == each
+    assert many == individually

@@ -74,15 +74,15 @@ def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
     node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
     assert time_to_accept(cluster, node) <= AT_ONCE_MS
     meanwhile = node.put("t", 30, delay_ms=60_000)
-    ended = node.put("t", 10)
-    assert node.outcomes(ended, 100) == {"succeeded": 10}
+    finished = node.put("t", 10)
+    assert node.outcomes(finished, 100) == {"succeeded": 10}
     node.do(node.engine.handle_disk_space)
     cluster.run(20)
     assert [item.is_over for item in node.events_of(JournalLate)] == [False, True]
     assert node.events_of(DiskFull) == []
     node = restarted(cluster)
-    assert node.outcomes([*before, *meanwhile, *ended], 120_000) == {"succeeded": 60}
-    assert cluster.repeated_jobs([*before, *meanwhile, *ended]) == set()
+    assert node.outcomes([*before, *meanwhile, *finished], 120_000) == {"succeeded": 60}
+    assert cluster.repeated_jobs([*before, *meanwhile, *finished]) == set()
 
 
 def test_node_continues_without_a_failed_journal() -> None:

@@ -53,91 +53,91 @@ def ack_frames(ack: int) -> list[Frame]:
 
 
 def test_lost_message_is_resent_with_exponential_backoff() -> None:
-    here, _ = pair()
-    here.send_ping(1, 0)
+    local, _ = pair()
+    local.send_ping(1, 0)
     sent_at_ms = [0]
     while len(sent_at_ms) < 7:
-        deadline_ms = here.link.deadline_ms()
+        deadline_ms = local.link.deadline_ms()
         assert deadline_ms is not None
-        assert here.flush(deadline_ms - 1) == []
-        assert [frame.reliable for frame in here.flush(deadline_ms)] == [[Ping(1)]]
+        assert local.flush(deadline_ms - 1) == []
+        assert [frame.reliable for frame in local.flush(deadline_ms)] == [[Ping(1)]]
         sent_at_ms.append(deadline_ms)
     intervals_ms = [after - before for before, after in pairwise(sent_at_ms)]
     assert intervals_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
 
 
 def test_new_message_after_outage_triggers_immediate_resend() -> None:
-    here, there = pair()
-    here.send_ping(1, 0)
+    local, remote = pair()
+    local.send_ping(1, 0)
     now_ms = 0
     for _ in range(6):  # lose every resend, so that the backoff grows
-        now_ms = here.link.deadline_ms() or 0
-        here.flush(now_ms)
+        now_ms = local.link.deadline_ms() or 0
+        local.flush(now_ms)
     now_ms += LAN.resend_ms * RESEND_MAX_FACTOR // 2
-    gap = there.receive(here.send_ping(2, now_ms), now_ms)
-    assert there.received == []
+    gap = remote.receive(local.send_ping(2, now_ms), now_ms)
+    assert remote.received == []
     assert [(frame.reliable, frame.ack) for frame in gap] == [([], 0)]
-    there.receive(here.receive(gap, now_ms), now_ms)
-    assert there.received == [Ping(1), Ping(2)]
+    remote.receive(local.receive(gap, now_ms), now_ms)
+    assert remote.received == [Ping(1), Ping(2)]
 
 
 def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
-    here, _ = pair()
-    here.send_ping(1, 0)
-    assert here.receive(ack_frames(0), FAST_RESEND_MS - 1) == []
-    assert [frame.reliable for frame in here.receive(ack_frames(0), FAST_RESEND_MS)] == [[Ping(1)]]
-    assert here.receive(ack_frames(0), 2 * FAST_RESEND_MS - 1) == []
-    assert [frame.reliable for frame in here.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
+    local, _ = pair()
+    local.send_ping(1, 0)
+    assert local.receive(ack_frames(0), FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in local.receive(ack_frames(0), FAST_RESEND_MS)] == [[Ping(1)]]
+    assert local.receive(ack_frames(0), 2 * FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in local.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
 
 
 def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
-    here, _ = pair()
-    here.send_ping(1, 0)
-    here.send_ping(2, FAST_RESEND_MS)
-    assert here.receive(ack_frames(1), FAST_RESEND_MS) == []
-    assert here.receive(ack_frames(1), 3 * FAST_RESEND_MS - 1) == []
-    assert [frame.reliable for frame in here.receive(ack_frames(1), 3 * FAST_RESEND_MS)] == [[Ping(2)]]
+    local, _ = pair()
+    local.send_ping(1, 0)
+    local.send_ping(2, FAST_RESEND_MS)
+    assert local.receive(ack_frames(1), FAST_RESEND_MS) == []
+    assert local.receive(ack_frames(1), 3 * FAST_RESEND_MS - 1) == []
+    assert [frame.reliable for frame in local.receive(ack_frames(1), 3 * FAST_RESEND_MS)] == [[Ping(2)]]
 
 
 def test_slow_ack_after_outage_does_not_delay_resend() -> None:
-    here, _ = pair()
-    here.send_ping(1, 0)
-    here.send_ping(2, 10)  # lost
-    here.send_ping(3, 20)
-    assert here.receive(ack_frames(1), 9_000) == []  # the link measures the outage as a round trip
-    assert here.receive(ack_frames(1), 9_000) == []  # the ack for the third message shows the gap
-    deadline_ms = here.link.deadline_ms()
+    local, _ = pair()
+    local.send_ping(1, 0)
+    local.send_ping(2, 10)  # lost
+    local.send_ping(3, 20)
+    assert local.receive(ack_frames(1), 9_000) == []  # the link measures the outage as a round trip
+    assert local.receive(ack_frames(1), 9_000) == []  # the ack for the third message shows the gap
+    deadline_ms = local.link.deadline_ms()
     assert deadline_ms is not None
     assert deadline_ms <= 9_000 + LAN.resend_ms
-    assert [frame.reliable for frame in here.flush(deadline_ms)] == [[Ping(2), Ping(3)]]
+    assert [frame.reliable for frame in local.flush(deadline_ms)] == [[Ping(2), Ping(3)]]
 
 
 def test_slow_round_trips_cause_no_resends() -> None:
     """Otherwise two overloaded nodes would add to each other's load."""
-    here, _ = pair()
+    local, _ = pair()
     now_ms = 0
     for number in range(1, 4):
-        here.send_ping(number, now_ms)
+        local.send_ping(number, now_ms)
         now_ms += 3 * LAN.resend_ms // 2 if number > 1 else LAN.resend_ms - 1
-        assert (here.link.deadline_ms() or now_ms + 1) > now_ms
-        assert here.receive(ack_frames(number), now_ms) == []
+        assert (local.link.deadline_ms() or now_ms + 1) > now_ms
+        assert local.receive(ack_frames(number), now_ms) == []
 
 
 def test_ack_on_data_frame_triggers_resend_only_after_timeout() -> None:
-    here, there = pair()
-    here.send_ping(1, 0)
-    assert not any(frame.reliable for frame in here.receive(there.send_ping(1, 0), LAN.resend_ms - 1))
-    here.link.receive(Frame(THERE, HERE, [], [Ping(2)], 2, 0), LAN.resend_ms)
-    assert [frame.reliable for frame in here.flush(LAN.resend_ms)] == [[Ping(1)]]
+    local, remote = pair()
+    local.send_ping(1, 0)
+    assert not any(frame.reliable for frame in local.receive(remote.send_ping(1, 0), LAN.resend_ms - 1))
+    local.link.receive(Frame(THERE, HERE, [], [Ping(2)], 2, 0), LAN.resend_ms)
+    assert [frame.reliable for frame in local.flush(LAN.resend_ms)] == [[Ping(1)]]
 
 
 def test_unreliable_messages_follow_all_reliable_frames() -> None:
     """A leave message must be the last message that a peer receives."""
-    here = pair()[0]
+    local = pair()[0]
     for number in range(3):
-        here.outbox.send_reliable(here.other, Ping(number), LINK_FRAME_BYTES)
-    here.outbox.send(here.other, Pong(7))
-    frames = here.flush(0)
+        local.outbox.send_reliable(local.other, Ping(number), LINK_FRAME_BYTES)
+    local.outbox.send(local.other, Pong(7))
+    frames = local.flush(0)
     assert [(len(sent_frame.reliable), sent_frame.messages) for sent_frame in frames] == [
         (1, []),
         (1, []),
@@ -146,18 +146,18 @@ def test_unreliable_messages_follow_all_reliable_frames() -> None:
 
 
 def test_frame_without_receiver_carries_no_ack() -> None:
-    here, _ = pair()
-    here.send_ping(1, 0)
-    assert here.receive([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
+    local, _ = pair()
+    local.send_ping(1, 0)
+    assert local.receive([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
 
 
 def test_repeated_ack_is_ignored_when_nothing_is_in_flight() -> None:
-    here, _ = pair()
-    assert here.receive(ack_frames(0), 10_000) == []
-    here.send_ping(1, 10_000)
-    here.receive(ack_frames(1), 10_010)
-    assert here.receive(ack_frames(1), 20_000) == []
-    assert here.link.deadline_ms() is None
+    local, _ = pair()
+    assert local.receive(ack_frames(0), 10_000) == []
+    local.send_ping(1, 10_000)
+    local.receive(ack_frames(1), 10_010)
+    assert local.receive(ack_frames(1), 20_000) == []
+    assert local.link.deadline_ms() is None
 
 
 def test_query_right_after_outage_reaches_all_members() -> None:
@@ -180,25 +180,25 @@ REPORTS_ACKED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
 
 
 def test_report_ack_is_piggybacked_on_next_frame() -> None:
-    here, there = pair()
-    here.outbox.send_reliable(THERE, REPORTS_ACKED)
-    assert here.flush(0) == []
-    (frame,) = here.send_ping(1, 5)
-    there.receive([frame], 5)
-    assert there.received == [REPORTS_ACKED, Ping(1)]
+    local, remote = pair()
+    local.outbox.send_reliable(THERE, REPORTS_ACKED)
+    assert local.flush(0) == []
+    (frame,) = local.send_ping(1, 5)
+    remote.receive([frame], 5)
+    assert remote.received == [REPORTS_ACKED, Ping(1)]
 
 
 def test_report_ack_is_sent_alone_after_ack_delay() -> None:
-    here, _ = pair()
+    local, _ = pair()
     for now_ms in (0, 10):
-        here.outbox.send_reliable(THERE, REPORTS_ACKED)
-        assert here.flush(now_ms) == []
-    assert here.link.deadline_ms() == ACK_DELAY_MS
-    assert [frame.reliable for frame in here.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
+        local.outbox.send_reliable(THERE, REPORTS_ACKED)
+        assert local.flush(now_ms) == []
+    assert local.link.deadline_ms() == ACK_DELAY_MS
+    assert [frame.reliable for frame in local.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
 
 
 def test_report_ack_is_piggybacked_on_unreliable_message() -> None:
-    here, _ = pair()
-    here.outbox.send_reliable(THERE, REPORTS_ACKED)
-    here.outbox.send(THERE, Pong(1))
-    assert [(frame.messages, frame.reliable) for frame in here.flush(0)] == [([Pong(1)], [REPORTS_ACKED])]
+    local, _ = pair()
+    local.outbox.send_reliable(THERE, REPORTS_ACKED)
+    local.outbox.send(THERE, Pong(1))
+    assert [(frame.messages, frame.reliable) for frame in local.flush(0)] == [([Pong(1)], [REPORTS_ACKED])]

@@ -263,8 +263,8 @@ def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> 
     frame.messages.append(MemberUpdates([replace(other, member=replace(other.member, name=text))]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
     assert a.member_names == ["a", "b"]
-    itself = replace(_update_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
-    a.do(lambda now_ms: a.engine.receive(Frame(c.incarnation, None, [SyncMembers([itself], False)]), now_ms))
+    self_update = replace(_update_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
+    a.do(lambda now_ms: a.engine.receive(Frame(c.incarnation, None, [SyncMembers([self_update], False)]), now_ms))
     assert a.member_names == ["a", "b"]
     assert sum(isinstance(event, PeerMisbehaved) for event in a.events) >= 2
 

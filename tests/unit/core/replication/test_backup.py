@@ -23,14 +23,14 @@ NEW = Put(T, [(J, NO_PARAMS)], 1_000_000)
 
 def corrupt_next_entries(cluster: Cluster, replacement: Callable[[AppendEntries], Message]) -> None:
     """Replace the next `AppendEntries` message from node "b" with the result of `by`."""
-    b, carry = cluster.peers["b"], cluster.deliver
+    b, deliver = cluster.peers["b"], cluster.deliver
 
     def corrupt(sender: Peer, endpoint: str, frame: Frame) -> None:
         for position, message in enumerate(frame.reliable):
             if sender is b and isinstance(message, AppendEntries):
                 frame.reliable[position] = replacement(message)
-                cluster.deliver = carry  # type: ignore[method-assign]
-        carry(sender, endpoint, frame)
+                cluster.deliver = deliver  # type: ignore[method-assign]
+        deliver(sender, endpoint, frame)
 
     cluster.faulty.add("b")
     cluster.deliver = corrupt  # type: ignore[method-assign]
@@ -86,14 +86,14 @@ def test_shard_move_to_unknown_member_is_ignored() -> None:
 def test_resync_backs_off_while_primary_sends_invalid_data() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
-    carry = cluster.deliver
+    deliver = cluster.deliver
 
     def corrupt(sender: Peer, endpoint: str, frame: Frame) -> None:
         for position, message in enumerate(frame.reliable):
             if sender is b and isinstance(message, AppendEntries | SnapshotChunk):
                 invalid_chunk = Chunk(occurrences=[(J, "nothing", 1)])
                 frame.reliable[position] = SnapshotChunk(message.shard_id, invalid_chunk, True)
-        carry(sender, endpoint, frame)
+        deliver(sender, endpoint, frame)
 
     cluster.faulty.add("b")
     cluster.deliver = corrupt  # type: ignore[method-assign]

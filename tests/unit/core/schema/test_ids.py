@@ -22,11 +22,11 @@ NODES = [NodeId(bytes([number]) * 16) for number in range(3)]
 
 def test_id_source_makes_increasing_unique_ids() -> None:
     one, other = IdSource(1), IdSource(2)
-    made = [one.take() for _ in range(100)]
-    assert made == sorted(set(made))
-    assert not {other.take() for _ in range(100)} & set(made)
-    assert NO_JOB not in made
-    assert all(job < 1 << 128 for job in made)
+    ids = [one.take() for _ in range(100)]
+    assert ids == sorted(set(ids))
+    assert not {other.take() for _ in range(100)} & set(ids)
+    assert NO_JOB not in ids
+    assert all(job < 1 << 128 for job in ids)
 
 
 def test_id_source_uses_only_64_bits_of_its_origin() -> None:
@@ -51,12 +51,12 @@ def test_derived_ids_are_deterministic() -> None:
 
 
 def test_derived_ids_differ_for_different_inputs() -> None:
-    made = [
+    ids = [
         *(occurrence_id(task, number) for task in ("tick", "tock", "tick1") for number in range(20)),
         *(keyed_id(task, key) for task in ("mail", "mai", "tick") for key in ("l1", "1", "invoice", "")),
         *(child_job_id(JobId(job), node) for job in range(1, 5) for node in NODES),
     ]
-    assert len(set(made)) == len(made)
+    assert len(set(ids)) == len(ids)
 
 
 def test_keyed_id_separates_task_name_from_key() -> None:

@@ -852,8 +852,8 @@ def test_job_needs_a_slot_after_its_wait_times_out(phase: str) -> None:
 
 
 @pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
-@pytest.mark.parametrize("how", ["cancel", "timeout"])
-def test_waiting_job_can_be_stopped_without_a_slot(how: str, phase: str) -> None:
+@pytest.mark.parametrize("stop_method", ["cancel", "timeout"])
+def test_waiting_job_can_be_stopped_without_a_slot(stop_method: str, phase: str) -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         wait_over = asyncio.Event()
@@ -862,7 +862,7 @@ def test_waiting_job_can_be_stopped_without_a_slot(how: str, phase: str) -> None
             async with harness.executor.waiting():
                 await wait_over.wait()
 
-        limit_ms = 50 if how == "timeout" else None
+        limit_ms = 50 if stop_method == "timeout" else None
         handlers = [task("parent", parent, timeout_ms=limit_ms), task("stay", blocking.block)]
         async with Harness(*handlers, workers=1) as harness:
             job = harness.submit("parent")
@@ -871,10 +871,10 @@ def test_waiting_job_can_be_stopped_without_a_slot(how: str, phase: str) -> None
             if phase == "while it resumes":
                 wait_over.set()
                 await run_ready_callbacks()
-            if how == "cancel":
+            if stop_method == "cancel":
                 harness.executor.cancel(job)
             finished = await harness.wait_finished(job)
-            assert finished.outcome.status is (Status.CANCELLED if how == "cancel" else Status.TIMED_OUT)
+            assert finished.outcome.status is (Status.CANCELLED if stop_method == "cancel" else Status.TIMED_OUT)
             assert (blocking.running_count, harness.executor.capacity()) == (1, 1)
             blocking.gate.set()
             await until(lambda: len(harness.finished_jobs) == 2)

@@ -11,7 +11,7 @@ import zhero
 
 
 @pytest.mark.parametrize(
-    ("module", "asked", "patched"),
+    ("module", "check_name", "patched"),
     [
         ("gevent.monkey", "is_module_patched", "threading"),
         ("gevent.monkey", "is_module_patched", "queue"),
@@ -19,9 +19,9 @@ import zhero
     ],
 )
 def test_node_refuses_to_start_with_patched_threads(
-    module: str, asked: str, patched: str, monkeypatch: pytest.MonkeyPatch
+    module: str, check_name: str, patched: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{asked: patched.__eq__}))
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{check_name: patched.__eq__}))
     with pytest.raises(zhero.NotRunning, match=r"replaced threads with greenlets, .* `-k gthread`"):
         zhero.Node().start()
 

@@ -246,15 +246,15 @@ def test_timed_out_thread_is_abandoned_and_replaced(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     gate = threading.Event()
-    begun, ended = threading.Event(), threading.Event()
+    started, finished = threading.Event(), threading.Event()
 
     def stay(params: dict[str, Any]) -> str:
-        begun.set()
+        started.set()
         try:
             assert gate.wait(TIMEOUT_S)
             return "late"
         finally:
-            ended.set()
+            finished.set()
 
     def quick(params: dict[str, Any]) -> None:
         pass
@@ -264,14 +264,14 @@ def test_timed_out_thread_is_abandoned_and_replaced(
             before = zhero_threads()
             try:
                 job = harness.submit(stay)
-                await until(begun.is_set)  # otherwise there is no thread to abandon
+                await until(started.is_set)  # otherwise there is no thread to abandon
                 assert (await harness.wait_finished(job)).outcome.status is Status.TIMED_OUT
                 assert any(format_job_id(job) in item.getMessage() for item in caplog.records)
                 assert (await harness.run(quick)).disposition is Disposition.DONE, "the slot is free again"
                 assert len(zhero_threads() - before) == 2, "the abandoned thread has been replaced"
             finally:
                 gate.set()
-            await until(ended.is_set)
+            await until(finished.is_set)
             await until(lambda: len(zhero_threads() - before) == 1)
             assert (await harness.run(quick)).disposition is Disposition.DONE
             assert len(harness.finished_jobs) == 3
@@ -337,16 +337,16 @@ def test_thread_job_can_wait_for_another_with_one_slot() -> None:
 
 def test_close_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads_module, "JOIN_MAX_S", 1000.0)
-    begun, gate = threading.Event(), threading.Event()
+    started, gate = threading.Event(), threading.Event()
 
     def stay(params: dict[str, Any]) -> None:
-        begun.set()
+        started.set()
         gate.wait(TIMEOUT_S)
 
     async def scenario() -> None:
         async with Harness(task(stay), workers=2) as harness:
             harness.submit(stay)
-            await until(begun.is_set)
+            await until(started.is_set)
         assert zhero_threads(), "close waited for the busy thread"
 
     try:
@@ -387,13 +387,13 @@ def test_close_unblocks_a_thread_waiting_for_a_slot() -> None:
 
 
 def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
-    gate, waiting, ended = threading.Event(), threading.Event(), threading.Event()
+    gate, waiting, finished = threading.Event(), threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
         with executor.waiting_sync():
             waiting.set()
             gate.wait(TIMEOUT_S)
-        ended.set()
+        finished.set()
 
     async def scenario() -> None:
         nonlocal executor
@@ -402,7 +402,7 @@ def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
             harness.submit(parent)
             await until(waiting.is_set)
         gate.set()
-        assert ended.wait(TIMEOUT_S)  # while this blocks the loop
+        assert finished.wait(TIMEOUT_S)  # while this blocks the loop
 
     executor: Executor
     asyncio.run(scenario())
@@ -410,10 +410,10 @@ def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
 
 def test_abandoned_threads_exit_when_their_calls_finish() -> None:
     gate = threading.Event()
-    begun: list[str] = []
+    started: list[str] = []
 
     def stay() -> CallResult:
-        begun.append(threading.current_thread().name)
+        started.append(threading.current_thread().name)
         gate.wait(TIMEOUT_S)
         return SUCCEEDED
 
@@ -422,7 +422,7 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
         try:
             for count in range(1, 21):
                 running = asyncio.ensure_future(threads.run(stay, copy_context()))
-                await until(lambda count=count: len(begun) == count)  # type: ignore[misc]
+                await until(lambda count=count: len(started) == count)  # type: ignore[misc]
                 running.cancel()
                 await asyncio.wait([running])
             assert len(zhero_threads()) == 20
@@ -438,11 +438,11 @@ def test_abandoned_threads_exit_when_their_calls_finish() -> None:
 
 
 def test_call_cancelled_before_it_starts_is_skipped() -> None:
-    begun: list[str] = []
+    started: list[str] = []
 
     def work(name: str) -> Callable[[], CallResult]:
         def call() -> CallResult:
-            begun.append(name)
+            started.append(name)
             return SUCCEEDED
 
         return call
@@ -465,4 +465,4 @@ def test_call_cancelled_before_it_starts_is_skipped() -> None:
             threads.close()
 
     asyncio.run(scenario())
-    assert begun == ["first", "last"]
+    assert started == ["first", "last"]

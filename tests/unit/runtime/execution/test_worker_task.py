@@ -21,7 +21,7 @@ Current = "asyncio.Task[Any]"
 by_key: dict[Current, str] = {}
 by_weak_key: weakref.WeakKeyDictionary[Current, str] = weakref.WeakKeyDictionary()
 references: list[weakref.ref[Current]] = []
-ended: list[str] = []
+finished: list[str] = []
 
 
 def current_task() -> Current:
@@ -74,12 +74,12 @@ def test_state_attached_to_task_is_hidden_from_next_job(trace: str, waits: bool)
 
 def test_task_done_callback_runs_when_the_job_finishes() -> None:
     async def calls(params: dict[str, Any]) -> None:
-        current_task().add_done_callback(lambda _: ended.append("closed"))
+        current_task().add_done_callback(lambda _: finished.append("closed"))
 
     async def scenario() -> None:
         async with Harness(task("calls", calls), workers=1) as harness:
             await harness.run("calls")
-            await until(lambda: ended == ["closed"])
+            await until(lambda: finished == ["closed"])
 
     asyncio.run(scenario())
 

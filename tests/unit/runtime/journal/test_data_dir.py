@@ -120,7 +120,7 @@ def test_copied_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("place", "is_taken_up"),
+    ("template", "is_accepted"),
     [
         ("{host} {inode} {device}", True),
         ("{host} {inode}", True),  # written by earlier versions
@@ -133,19 +133,19 @@ def test_copied_directory_is_refused(tmp_path: Path) -> None:
     ],
 )
 def test_same_directory_is_accepted_after_host_name_change(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, place: str, is_taken_up: bool
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, template: str, is_accepted: bool
 ) -> None:
     item = tmp_path.stat()
     names = {"host": socket.gethostname(), "inode": item.st_ino, "device": item.st_dev}
-    (tmp_path / "place").write_text(place.format(**names))
-    if not is_taken_up:
+    (tmp_path / "place").write_text(template.format(**names))
+    if not is_accepted:
         with pytest.raises(DataDirInvalid, match="was copied or restored"):
             DataDir(tmp_path)
         return
     DataDir(tmp_path).close()
-    assert len(caplog.records) == place.startswith("another")
+    assert len(caplog.records) == template.startswith("another")
     DataDir(tmp_path).close()  # the new host name has been recorded
-    assert len(caplog.records) == place.startswith("another")
+    assert len(caplog.records) == template.startswith("another")
 
 
 def test_directory_created_on_full_disk_is_usable_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -97,7 +97,7 @@ class JournalRecorder:
             self._written = ticket
             self._changed.notify_all()
 
-    def _on_fault(self, fault: DiskFault, why: str) -> None:
+    def _on_fault(self, fault: DiskFault, reason: str) -> None:
         with self._changed:
             self.faults.append(fault)
             self._changed.notify_all()
@@ -158,8 +158,8 @@ def shard_state(shard: Shard) -> tuple[object, ...]:
     for job in shard.results.jobs():
         shard.results.export(job, remembered)
     return (
-        sorted((job, shard.headers.header_of(held), held[4:]) for job, held in shard.ready.items()),
-        sorted((job, shard.headers.header_of(held), held[4:]) for job, held in shard.delayed.items()),
+        sorted((job, shard.headers.header_of(stored), stored[4:]) for job, stored in shard.ready.items()),
+        sorted((job, shard.headers.header_of(stored), stored[4:]) for job, stored in shard.delayed.items()),
         sorted(shard.records.items()),
         sorted(shard.dead.items()),
         sorted(shard.schedules.items()),
@@ -308,7 +308,7 @@ def chunks_count(folder: Path) -> int:
 @pytest.mark.usefixtures("compacts_on_every_write")
 def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
     jobs = [JobId(number) for number in range(1, 41)]
-    turns: list[list[Entry]] = [
+    batches: list[list[Entry]] = [
         [put(1, 40)],
         [Assigned(jobs[:9], INCARNATION), put(50, 20, due_at_ms=NOW_MS + 50)],
         [Done(jobs[:5], [SUCCEEDED] * 5, NOW_MS + 3), RetryAt(jobs[5], Outcome(Status.FAILED), NOW_MS + 500, True)],
@@ -319,7 +319,7 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
         [Assigned([jobs[6]], INCARNATION), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
     ]
     primary = JournaledPrimary()
-    for entries in turns:
+    for entries in batches:
         with opened(tmp_path) as recorder:
             persist = primary.apply(*entries)
             assert persist is not None
@@ -338,10 +338,10 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("compacts_on_every_write")
 def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
-    primary, backlog, turns = JournaledPrimary(), 60, 150
+    primary, backlog, iterations = JournaledPrimary(), 60, 150
     counts: list[int] = []
     with opened(tmp_path) as recorder:
-        for first in range(1, turns * 20, 20):
+        for first in range(1, iterations * 20, 20):
             over = [JobId(job) for job in range(max(1, first - backlog), first - backlog + 20)]
             assigned = [Assigned(over, INCARNATION), Done(over, [SUCCEEDED] * len(over), NOW_MS)] if over else []
             persist = primary.apply(put(first, 20), *assigned)
@@ -363,8 +363,8 @@ def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
 def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
-        for turn, at_ms in enumerate((1, 2, 2, 3, 3, 3, 4)):
-            entry = put(1000 - 100 * at_ms + 10 * turn, 10)
+        for index, at_ms in enumerate((1, 2, 2, 3, 3, 3, 4)):
+            entry = put(1000 - 100 * at_ms + 10 * index, 10)
             entry.at_ms += at_ms
             persist = primary.apply(entry)
             assert persist is not None
@@ -452,7 +452,8 @@ def summary_of(journal: Journal) -> dict[str, Counter[str]]:
             f"{item.task} {item.state.value} {unpackb(item.params)}" for item in infos if item is not None
         )
         counts.update(
-            f"{plan.task} each {plan.frequency_ms} from {plan.due_at_ms}" for plan in shard.schedules.values()
+            f"{schedule.task} each {schedule.frequency_ms} from {schedule.due_at_ms}"
+            for schedule in shard.schedules.values()
         )
         outcomes = map(shard.results.outcome, shard.results.jobs())
         counts.update(f"{item.status.value} {item.result!r}" for item in outcomes if item is not None)
@@ -740,15 +741,15 @@ def test_lost_wal_page_without_a_reboot_is_damage(tmp_path: Path, monkeypatch: p
         assert any("later transactions follow" in text for text in recorder.journal.damage)
 
 
-@pytest.mark.parametrize("place", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
-def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, place: int) -> None:
+@pytest.mark.parametrize("offset", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
+def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, offset: int) -> None:
     copy_as_if_killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     assert find_wal_damage(wal) == []
     data = bytearray(wal.read_bytes())
     (page,) = struct.unpack(">I", data[8:12])
     middle = 32 + (len(data) - 32) // (page + 24) // 2 * (page + 24)
-    data[middle + place] ^= 4
+    data[middle + offset] ^= 4
     data[middle + page + 24 + 8] ^= 4  # also damage the salt of the next frame
     wal.write_bytes(data)
     with opened(tmp_path / "left") as recorder:
@@ -831,8 +832,8 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
     with opened(left, now_ms=NOW_MS + 20) as recorder:
         assert any("later transactions follow" in text for text in recorder.journal.damage)
         assert recorder.journal.contents.segments
-        aside = left / f"damaged-{NOW_MS + 20}"
-        assert {file.name: file.read_bytes() for file in aside.iterdir()} == before
+        damaged_dir = left / f"damaged-{NOW_MS + 20}"
+        assert {file.name: file.read_bytes() for file in damaged_dir.iterdir()} == before
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -884,8 +885,8 @@ def test_directory_entries_of_new_journal_are_synced(tmp_path: Path, monkeypatch
     assert (folder.parent.stat().st_ino, ["b"]) in synced
     with opened(folder):
         assert any(
-            place == folder.stat().st_ino and {DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= {*item}
-            for place, item in synced
+            inode == folder.stat().st_ino and {DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= {*item}
+            for inode, item in synced
         )
 
 

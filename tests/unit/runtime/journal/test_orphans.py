@@ -28,7 +28,9 @@ def write_journal(folder: Path, writes: list[Persist]) -> Journal:
     """Write the operations to a new journal, and return it still open."""
     folder.mkdir(exist_ok=True, parents=True)
     journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
-    journal.start(lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, why: None, lambda: None)
+    journal.start(
+        lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, reason: None, lambda: None
+    )
     for persist in writes:
         journal.append(persist)
     assert is_written.wait(TIMEOUT_S)

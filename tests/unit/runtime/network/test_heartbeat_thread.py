@@ -229,12 +229,12 @@ def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
                 assert time.monotonic() < deadline
                 thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 60_000, is_urgent=True)
                 time.sleep(0.01)
-            begun, before = time.monotonic(), len(subscriber.heartbeats)
+            started_at, before = time.monotonic(), len(subscriber.heartbeats)
             for view in range(100, 1_000):
                 thread.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, view, 0, 0, 0, 0)]), 60_000, is_urgent=True)
                 time.sleep(0.0005)
             subscriber.wait_for(has_view(999))
-            windows = (time.monotonic() - begun) / 0.05
+            windows = (time.monotonic() - started_at) / 0.05
             assert len(subscriber.heartbeats) - before <= windows + 2
 
     asyncio.run(scenario())
@@ -266,7 +266,7 @@ def test_heartbeats_stop_while_loop_is_stuck(lines: LogRecorder) -> None:
 def test_mark_timer_calls_on_mark() -> None:
     async def scenario() -> None:
         on_mark = asyncio.Event()
-        with publishing(marked=on_mark.set):
+        with publishing(on_mark=on_mark.set):
             async with asyncio.timeout(TIMEOUT_S):
                 await on_mark.wait()
 

@@ -71,8 +71,8 @@ class OpenNetwork:
         return Frame(self.info.incarnation, to, [Ping(ref)])
 
 
-def run_gate(gate: Gate, ended: threading.Event) -> None:
-    while not ended.is_set():
+def run_gate(gate: Gate, finished: threading.Event) -> None:
+    while not finished.is_set():
         gate.wait(0.02)
 
 
@@ -85,14 +85,14 @@ async def open_network(number: int, **overrides: Any) -> AsyncIterator[OpenNetwo
     async with AsyncExitStack() as stack:
         info, seeds = await network.open(stack)
         network.listen()
-        ended = threading.Event()
-        gate_thread = threading.Thread(target=run_gate, args=[network.gate, ended], name="zhero-gate")
+        finished = threading.Event()
+        gate_thread = threading.Thread(target=run_gate, args=[network.gate, finished], name="zhero-gate")
         gate_thread.start()
         try:
             yield OpenNetwork(network, handler, info, seeds)
         finally:
             network.leave()
-            ended.set()
+            finished.set()
             gate_thread.join()
 
 
@@ -144,8 +144,8 @@ def test_shared_port_passes_to_another_local_node() -> None:
 
 def test_port_is_not_shared_if_foreign_or_advertised() -> None:
     async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(BindFailed):
-            async with open_network(1, bind=f"tcp://127.0.0.1:{taken.getsockname()[1]}"):
+        with socket.create_server(("127.0.0.1", 0)) as occupied, pytest.raises(BindFailed):
+            async with open_network(1, bind=f"tcp://127.0.0.1:{occupied.getsockname()[1]}"):
                 pass
         known = f"tcp://127.0.0.1:{free_port()}"
         async with open_network(1, bind=known):
@@ -295,10 +295,10 @@ def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monk
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
 
-        async def look(self: object, known: object) -> list[str]:
+        async def refresh(self: object, known: object) -> list[str]:
             raise asyncio.CancelledError
 
-        monkeypatch.setattr(module.Seeds, "look", look)
+        monkeypatch.setattr(module.Seeds, "refresh", refresh)
         with pytest.raises(asyncio.CancelledError):
             async with open_network(1):
                 pass

@@ -251,10 +251,10 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         keyring = Keyring((keys_of(generate(), CLUSTER),))
         one = keep(Endpoint(1, keyring=keyring))
-        room = FRAME_MAX_BYTES - len(
+        available_bytes = FRAME_MAX_BYTES - len(
             wire.encode(Frame(incarnation(7), None, [ClientRequest(1, StopTask("x" * 100_000))]), TAG)
         )
-        call = ClientRequest(1, StopTask("x" * (100_000 + room)))
+        call = ClientRequest(1, StopTask("x" * (100_000 + available_bytes)))
         context = new_context()
         connection = ClientConnection(context, one.inbox, incarnation(7), TAG, keyring, keyring.mark)
         try:
@@ -265,7 +265,7 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
                     await asyncio.to_thread(one.transport.gate.wait, 0.02)  # run the gate, as the heartbeat thread does
             assert one.messages() == [call]
             with pytest.raises(wire.WireInvalid):
-                connection.send([ClientRequest(1, StopTask("x" * (100_001 + room)))])
+                connection.send([ClientRequest(1, StopTask("x" * (100_001 + available_bytes)))])
         finally:
             connection.close(0)
             context.term()
