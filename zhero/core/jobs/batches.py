@@ -9,7 +9,10 @@ PART_BYTES = 128 * 1024
 
 
 def split_batch(jobs: list[tuple[JobId, bytes]], size_bytes: int) -> list[list[tuple[JobId, bytes]]]:
-    """Split `jobs`, whose arguments total `size_bytes`, into non-empty parts. Preserve their order."""
+    """Split a batch of jobs into non-empty parts that each fit into one log entry, and keep the order of the jobs.
+
+    `size_bytes` is the total size of the jobs' arguments.
+    """
     if size_bytes + 25 * len(jobs) <= PART_BYTES:
         return [jobs]
     parts: list[list[tuple[JobId, bytes]]] = [[]]

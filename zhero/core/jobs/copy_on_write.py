@@ -45,7 +45,7 @@ class Snapshot:
         finished_jobs: The finished jobs whose stored results the snapshot includes.
 
     Attributes:
-        is_invalid: Whether an entry has changed all jobs at once, so that a new snapshot must be started.
+        is_invalid: Whether a log entry has changed all jobs at once. The caller must then start a new snapshot.
         schedules_chunk: The schedules of the shard. Send this chunk after all others.
     """
 
@@ -91,7 +91,7 @@ class Snapshot:
             self._preserve(entry.jobs)
 
     def _mark_new(self, jobs: list[JobId]) -> None:
-        """Mark jobs as added after the snapshot began, so that later changes to them need not be saved."""
+        """Record that these jobs were added after the snapshot began, so that the snapshot ignores changes to them."""
         # An id can be reused after its job has finished. Keep the original that was saved for the earlier job.
         if not self._original_packed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._original_packed]

@@ -2,7 +2,7 @@
 
 Each job is one integer *key* that combines its due time and its id. New keys go into a small heap. When that heap is
 full, it becomes a *run* (a sorted tuple), and the runs form a second heap. The garbage collector does not scan tuples
-of integers, so a million delayed jobs look like a few hundred objects and do not lengthen its pauses.
+of integers, so a million delayed jobs look like a few hundred objects and do not slow down garbage collection.
 
 Removal is lazy. A key whose job is no longer delayed is *stale*, and stays until it reaches the front or `prune` is
 called.
@@ -21,14 +21,15 @@ _JOB_BITS = 128
 _JOB_MASK = (1 << _JOB_BITS) - 1
 
 _SortedRun = tuple[int, int, tuple[int, ...]]
-"""A sorted run of keys: the smallest remaining key, its offset in the run, and all keys of the run."""
+"""A sorted sequence of heap keys, as (smallest remaining key, offset of that key, all keys)."""
 
 
 class DueQueue:
     """Delayed jobs ordered by due time, in milliseconds on the primary's clock.
 
     Args:
-        is_delayed_until: Returns whether a job is still delayed until the given time. If not, its key is stale.
+        is_delayed_until: Returns whether a job is still delayed until the given time. The queue uses this function to
+            skip outdated entries.
     """
 
     __slots__ = ("_is_delayed_until", "_recent", "_runs")
@@ -39,14 +40,14 @@ class DueQueue:
         self._runs: list[_SortedRun] = []  # a heap of non-empty runs
 
     def __len__(self) -> int:
-        """Return the number of keys, including stale ones."""
+        """Return the number of entries, including outdated entries whose job is no longer delayed."""
         count = len(self._recent)
         for _, offset, keys in self._runs:
             count += len(keys) - offset
         return count
 
     def __iter__(self) -> Iterator[tuple[int, JobId]]:
-        """Iterate over `(due_at_ms, job)` pairs in no particular order, including stale ones."""
+        """Iterate over the `(due_at_ms, job)` pairs in no particular order. Some jobs may no longer be delayed."""
         return ((key >> _JOB_BITS, JobId(key & _JOB_MASK)) for key in self._keys())
 
     def _keys(self) -> Iterator[int]:
@@ -75,7 +76,7 @@ class DueQueue:
         heappush(self._runs, (run[0], 0, run))
 
     def _first_key(self) -> int | None:
-        """Return the smallest key, which may be stale, or None if the queue is empty."""
+        """Return the smallest heap key, or None if the queue is empty. The key's job may no longer be delayed."""
         if self._runs and not (self._recent and self._recent[0] < self._runs[0][0]):
             return self._runs[0][0]
         return self._recent[0] if self._recent else None
@@ -114,7 +115,10 @@ class DueQueue:
         return list(taken)
 
     def _pop_before(self, end_key: int, max_count: int) -> Sequence[int]:
-        """Remove and return the smallest keys below `end_key`, as long as they come from one heap or run."""
+        """Remove and return up to `max_count` of the smallest keys that are below `end_key`.
+
+        One call takes keys from only one container (the heap or one sorted tuple), so more such keys may remain.
+        """
         recent, runs = self._recent, self._runs
         if not runs or (recent and recent[0] < runs[0][0]):
             end_key, taken = min(end_key, runs[0][0]) if runs else end_key, list[int]()
@@ -139,7 +143,7 @@ class DueQueue:
             previous = key
 
     def prune(self) -> None:
-        """Remove all stale keys."""
+        """Remove the entries of all jobs that are no longer delayed."""
         self._recent = [key for key in dict.fromkeys(self._keys()) if self._is_current(key)]
         self._runs = []
         self._restore_order()

@@ -1,7 +1,7 @@
-"""The table of headers that the queued jobs of a shard share.
+"""The table of job headers (task name and options) that the queued jobs of a shard share.
 
-Each header is stored once, and a packed job refers to it by number. The table only grows. Its size is bounded by the
-number of distinct combinations of task and options.
+Each header is stored once. A queued job is packed into one `bytes` value, which refers to its header by number. The
+table only grows. Its size is bounded by the number of distinct combinations of task and options.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class HeaderTable:
         self._last: tuple[Header | None, int] = None, 0
 
     def intern(self, header: Header) -> int:
-        """Return the number of `header`, and allocate one if the header is new."""
+        """Return the number of `header` in this table. A new header is added and gets the next number."""
         last, number = self._last
         if header is last:  # hashing a header costs more than the rest of inserting one job
             return number
@@ -30,11 +30,11 @@ class HeaderTable:
         return number
 
     def header_of(self, packed: bytes) -> Header:
-        """Return the header of a packed job, whose first four bytes are the header number."""
+        """Return the header of a job that is packed into bytes. The first four bytes are the header's number."""
         return self.by_number[int.from_bytes(packed[:4])]
 
     def prefixes_of(self, task: str) -> set[bytes]:
-        """Return the four-byte header numbers with which the packed jobs of `task` begin."""
+        """Return the numbers of all headers of `task`, each as the four bytes with which a packed job begins."""
         return {number.to_bytes(4) for header, number in self._numbers.items() if header.task == task}
 
     def from_number(self, first: int) -> list[Header]:

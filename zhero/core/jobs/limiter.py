@@ -1,8 +1,8 @@
-"""The limiter: it decides which jobs with a concurrency limit or a rate limit may be dispatched.
+"""The limiter, which decides when a job with a concurrency limit or a rate limit may be dispatched.
 
-All jobs with limits are in the delayed shard, so one limiter counts for the whole cluster. A job holds a *permit* of
-each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary recounts them from
-the assigned jobs. A permit therefore cannot leak, even if its worker dies.
+All jobs with limits are in the shard of the delayed queue, so one limiter counts for the whole cluster. A job holds a
+*permit* of each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary
+recounts them from the assigned jobs. A permit therefore cannot leak, even if its worker dies.
 
 Jobs with the same task, priority and partition values (the values of the `by` arguments) form a *lane*. The limiter
 *admits* jobs from a lane to the ready queue only while permits are available, so a blocked job never delays other jobs.
@@ -34,16 +34,22 @@ from ..schema.values import Header, WorkKey
 from .permits import Lane, PermitPool, PoolKey, WorkClass
 
 VALUE_MAX_BYTES = 32
-"""Maximum length of a partition value. A longer value is replaced by its hash."""
+"""Maximum length of the argument value by which a limit is partitioned. A longer value is hashed."""
 
 _IN_ORDER = attrgetter("in_order")
 
 ReadParam = Callable[[bytes, str], bytes | None]
-"""A function that returns the encoded value of one named argument from encoded arguments, or None if it is missing."""
+"""A function that extracts one argument, by name, from a job's encoded arguments.
+
+The function returns the encoded value, or None if the job has no such argument.
+"""
 
 
 def read_no_param(params: bytes, name: str) -> bytes | None:
-    """Return None for every argument. An engine without a codec uses this, so all jobs share one partition."""
+    """Report every argument as missing. This is the default `ReadParam` of an engine that cannot decode arguments.
+
+    All jobs of a partitioned limit then share one partition.
+    """
     return None
 
 
@@ -52,14 +58,14 @@ def _is_in_order(header: Header) -> bool:
 
 
 class Limiter:
-    """The permits and lanes of the jobs of one shard that have limits.
+    """Enforces the concurrency limits and rate limits of the jobs of one shard.
 
     Args:
         lookup: Returns the header and arguments of a live job, or None if the job has finished.
         is_ready: Returns whether a job may be dispatched.
         is_assigned: Returns whether a job is assigned to a worker.
         push: Adds an admitted job to the ready queue.
-        limiter_states: The replicated time until which each rate limit is used up, in milliseconds.
+        limiter_states: For each rate limit, the time in ms until which its allowance is used up. This is replicated.
         ready_at_ms: Returns the time at which a ready job became ready.
     """
 
@@ -99,7 +105,7 @@ class Limiter:
     # --- job state changes --------------------------------------------------------------------------------------------
 
     def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Apply the current definitions of the limits, by name. A limit that is not listed keeps its old values."""
+        """Update the limits from the current task definitions. A limit that is not in `limits` stays unchanged."""
         self._current_limits = limits
         for pool in self._pools.values():
             limit = limits.get(pool.limit.name, pool.limit)
@@ -108,15 +114,17 @@ class Limiter:
                 self._changed[pool] = None
 
     def add_ready(self, header: Header, jobs: list[JobId], *, front: bool) -> None:
-        """Add jobs that have become ready. Pass `front=True` for jobs that came back from a worker."""
+        """Add jobs that have become ready and now need permits. Pass `front=True` for jobs that a worker returned."""
         self._arrived.append((header, jobs, front))
 
     def restore_order(self) -> None:
-        """Sort the `in_order` lanes at the next `process_pending`, because imported jobs are out of order."""
+        """Request that the next `process_pending` sorts the jobs of strict FIFO limits, which an
+        import has reordered.
+        """
         self._is_out_of_order = True
 
     def adopt(self, job: JobId) -> None:
-        """Count a job that a worker turns out to be running. The job takes its permits even if that exceeds a limit."""
+        """Give permits to a job that is found to be running on a worker already, even if this exceeds a limit."""
         if self._is_initialized:
             self.release(job)
             self._adopted.append(job)
@@ -125,8 +133,9 @@ class Limiter:
         """Release the permits of a job that is no longer ready or assigned.
 
         Args:
-            will_retry: Whether the job will run again. If so, it keeps the permits of its `in_order` limits.
-            has_started: Whether the run started. If not, it does not count against rate limits.
+            will_retry: Whether the job will run again. If so, the job keeps the permits of its strict FIFO (`in_order`)
+                limits.
+            has_started: Whether the job started to run. A job that never started does not count against rate limits.
         """
         self._revoke_admission(job)
         lane = self._assigned.pop(job, None)
@@ -151,9 +160,9 @@ class Limiter:
             self._release_lane(lane)
 
     def withdraw(self, job: JobId) -> None:
-        """Remove a waiting job from its lane because its arguments, which select the lane, are about to change.
+        """Remove a waiting job from the limiter's queues, because the job's arguments are about to change.
 
-        The job keeps any permits that it holds for a retry.
+        The arguments determine in which queue the job waits. The job keeps any permits that it holds for a retry.
         """
         self._revoke_admission(job)
         lane = self._lane_of(job)
@@ -172,9 +181,9 @@ class Limiter:
             self._release_lane(lane)
 
     def try_acquire(self, job: JobId) -> bool:
-        """Acquire the permits for an admitted job, and return whether it may be assigned.
+        """Try to acquire the permits of a job from the ready queue, and return whether the job may be assigned.
 
-        If a permit is not available, the job goes back to the front of its lane.
+        If a permit is not available, the job goes back to the front of its queue in the limiter.
         """
         lane = self._admitted.pop(job, None)
         if lane is None:
@@ -211,7 +220,10 @@ class Limiter:
         self._assigned[job] = lane
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the states of the slow rate limits of `jobs`, which have just acquired their permits."""
+        """Return the rate limiter states that must be replicated after `jobs` have acquired their permits.
+
+        Only rate limits with a long interval between job starts (`SLOW_INTERVAL_US`) are replicated.
+        """
         slow = {
             candidate: None
             for job in jobs
@@ -222,9 +234,10 @@ class Limiter:
         return [candidate.limiter_state for candidate in slow]
 
     def block_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
-        """Block the limits of an assigned job until `until_ms`, and return their new states.
+        """Prevent all jobs that share a limit with the assigned `job` from starting before `until_ms`.
 
-        If the job has rate limits, only those are blocked. Otherwise all its limits are.
+        If the job has rate limits, only the rate limits are blocked. Otherwise all its limits are blocked. Return the
+        new states of the blocked limits.
         """
         lane = self._assigned.get(job)
         pools = [] if lane is None else [candidate for candidate in lane.pools if candidate.interval_us] or lane.pools
@@ -234,9 +247,9 @@ class Limiter:
         return [candidate.limiter_state for candidate in pools]
 
     def apply_limiter_state(self, key: PoolKey, until_ms: int) -> None:
-        """Mark a rate limit as used up until `until_ms`.
+        """Record that the allowance of a rate limit is used up until `until_ms`.
 
-        This changes something only if the state comes from a journal or from another primary.
+        The call has an effect only for state from a journal or another primary. The limiter already has its own state.
         """
         pool = self._pools.get(key)
         if pool is not None and until_ms > pool.idle_at_ms:
@@ -252,7 +265,7 @@ class Limiter:
         return not (self._arrived or self._changed or self._adopted or is_timer_due)
 
     def opens_at_ms(self) -> int | None:
-        """Return when a rate limit next allows a waiting job to start, or None if no timer is set."""
+        """Return the time at which the limiter must next check a rate limit, or None if no timer is set."""
         return self._timers[0][0] if self._timers else None
 
     def process_pending(
@@ -263,13 +276,14 @@ class Limiter:
         *,
         is_inherited: bool,
     ) -> None:
-        """Admit to the ready queue all jobs for which permits are available.
+        """Move every waiting job for which permits are available to the ready queue.
 
         Args:
             read_param: Reads the argument by which a limit is partitioned.
             assigned_jobs: Returns all jobs that may be assigned. It is called only the first time.
             retrying_jobs: Returns the jobs that are waiting for a retry. It is called only the first time.
-            is_inherited: Whether the shard had an earlier primary or incarnation, so the last start times are unknown.
+            is_inherited: Whether this shard continues from an earlier primary or process. If so, the limiter does not
+                know when the last jobs started.
         """
         self._read_param = read_param
         if not self._is_initialized:
@@ -348,7 +362,10 @@ class Limiter:
             self._drop_lane_if_unused(common_lane)  # the lane is unused if none of the jobs is still ready
 
     def _admit_waiting(self, pool: PermitPool) -> None:
-        """Admit jobs from the lanes that wait for `pool`, in round-robin order, while it has permits."""
+        """Move jobs that wait for `pool` to the ready queue for as long as the pool has free permits.
+
+        The waiting job queues (lanes) are served in round-robin order.
+        """
         for kind, lanes in list(pool.waiting.items()):
             while lanes:
                 lane = lanes[0]
@@ -379,7 +396,7 @@ class Limiter:
                 del pool.waiting[kind]
 
     def _admit(self, lane: Lane, job: JobId) -> None:
-        """Move `job`, the first job of `lane`, to the ready queue."""
+        """Move `job` from the front of its waiting queue, `lane`, to the ready queue."""
         lane.jobs.popleft()
         self.size -= 1
         lane.active_count += 1
@@ -390,12 +407,13 @@ class Limiter:
         self._push(lane.header if found is None else found[0], job)
 
     def _can_admit(self, pool: PermitPool, kind: WorkClass, job: JobId) -> bool:
-        # Admission reserves no permit, or a job that no worker can run would block other tasks that share its limit.
-        # Each work class admits as many jobs as if it were alone, and `try_acquire` decides between them.
+        # Admission reserves no permit. Otherwise a job that no worker can run would block other tasks that share its
+        # limit. So each combination of task and priority admits as many jobs as if it were alone, and `try_acquire`
+        # decides which jobs get the permits.
         return pool.has_permit(job, self._now_ms, pool.admitted.get(kind, 0))
 
     def _set_open_timer(self, pool: PermitPool) -> None:
-        """Set a timer for when the rate limit of `pool` allows the next start, if that is in the future."""
+        """Set a timer for the time at which the rate limit of `pool` allows the next job to start, if that is later."""
         if not pool.next_start_us:
             return  # the pool is not limited by time
         opens_at_ms = pool.opens_at_ms(self._now_ms)
@@ -407,7 +425,10 @@ class Limiter:
         heappush(self._timers, (at_ms, pool.key))
 
     def _next_job(self, lane: Lane) -> JobId | None:
-        """Return the first ready job of `lane`, and drop the stale ids before it."""
+        """Return the first job in the queue `lane` that is still ready, or None.
+
+        Drop the outdated ids before that job.
+        """
         jobs = lane.jobs
         while jobs:
             job = jobs[0]
@@ -475,7 +496,7 @@ class Limiter:
         self._drop_lane_if_unused(lane)
 
     def _drop_lane_if_unused(self, lane: Lane) -> None:
-        """Remove `lane` and its pools if no job uses them."""
+        """Remove the job queue `lane` if no job uses it, together with the permit pools that only this queue used."""
         if lane.active_count or lane.jobs or lane.blocked_on is not None:
             return
         del self._lanes[lane.key]
@@ -484,7 +505,7 @@ class Limiter:
             self._drop_pool_if_unused(pool)
 
     def _drop_pool_if_unused(self, pool: PermitPool) -> None:
-        """Remove `pool` if no lane uses it. If it still has rate limiter state, try again when that state expires."""
+        """Remove a permit pool that no job queue uses. If the pool's rate limit is still in effect, retry later."""
         if not pool.lane_count and not pool.timer_at_ms:
             idle_at_ms = pool.idle_at_ms
             if idle_at_ms <= self._now_ms:
@@ -493,7 +514,10 @@ class Limiter:
                 self._set_timer(pool, idle_at_ms)
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """Remove and return all ready jobs of `tasks`, whether admitted or not. The result may include stale ids."""
+        """Remove and return all jobs of `tasks` that the limiter tracks as ready, with or without a free permit.
+
+        The result may include jobs that are no longer ready.
+        """
         taken = [job for job, lane in self._admitted.items() if lane.work_class[0][0] in tasks]
         for job in taken:
             self._revoke_admission(job)
@@ -507,7 +531,7 @@ class Limiter:
         return taken
 
     def prune(self) -> None:
-        """Remove all stale ids from the lanes."""
+        """Remove the ids of jobs that are no longer ready from the limiter's queues."""
         self.size = 0
         for lane in self._lanes.values():
             lane.jobs = deque([job for job in dict.fromkeys(lane.jobs) if self._is_ready(job)])
@@ -516,14 +540,14 @@ class Limiter:
     # --- inspection ---------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[JobId]:
-        """Iterate over the jobs that are not admitted yet. Some ids may be stale."""
+        """Iterate over the jobs that wait for a permit. The result may include jobs that are no longer ready."""
         for _, jobs, _ in self._arrived:
             yield from jobs
         for lane in self._lanes.values():
             yield from lane.jobs
 
     def waiting_by_work(self) -> dict[WorkKey, int]:
-        """Count the jobs that are not admitted yet, by work key. Counts may include stale ids."""
+        """Count the jobs that wait for a permit, by task and task definition. Cancelled jobs may be counted too."""
         counts: dict[WorkKey, int] = {}
         for lane in self._lanes.values():
             if self._next_job(lane) is not None:
@@ -531,7 +555,7 @@ class Limiter:
         return counts
 
     def waiting_by_limit(self) -> dict[str, int]:
-        """Count the blocked jobs by the name of the limit that blocks them. Counts may include stale ids."""
+        """Count the blocked jobs by the name of the limit that blocks them. Cancelled jobs may be counted too."""
         counts: dict[str, int] = {}
         for lane in self._lanes.values():
             if lane.blocked_on is not None and self._next_job(lane) is not None:
@@ -543,7 +567,7 @@ class Limiter:
         """Check the invariants of the limiter.
 
         Raises:
-            Bug: Permits are miscounted, or a job would never be admitted.
+            Bug: Permits are miscounted, or a waiting job would never reach the ready queue.
         """
         held = dict.fromkeys(self._pools.values(), 0)
         for lane in self._assigned.values():
@@ -552,15 +576,15 @@ class Limiter:
         for pool in held:
             if pool.held_count != held[pool] + len(pool.retrying):
                 raise Bug(
-                    f"limit {pool.key} counts {pool.held_count} permits, but {held[pool]} jobs are assigned "
-                    f"and {len(pool.retrying)} are retrying"
+                    f"limit {pool.key} counts {pool.held_count} permits in use, but {held[pool]} of its jobs are "
+                    f"assigned and {len(pool.retrying)} are waiting for a retry"
                 )
         if not all(map(is_assigned, self._assigned)):
-            raise Bug("an unassigned job holds a permit")
+            raise Bug("a job holds a permit of a limit although it is not assigned to a worker")
         if any(not (lane.active_count or lane.jobs or lane.blocked_on) for lane in self._lanes.values()):
-            raise Bug("an unused lane was not removed")
+            raise Bug("the limiter did not remove a job queue that no job uses")
         if any(not (pool.lane_count or pool.timer_at_ms) for pool in self._pools.values()):
-            raise Bug("an unused permit pool was not removed")
+            raise Bug("the limiter did not remove a permit pool that no job uses")
         for lane in self._lanes.values():
             awaited, job = lane.blocked_on, self._next_job(lane)
             if job is None or awaited in self._changed:
@@ -570,4 +594,4 @@ class Limiter:
             if awaited is None or (
                 lane.work_class not in awaited.admitted and self._can_admit(awaited, lane.work_class, job)
             ):
-                raise Bug(f"lane {lane.key} has waiting jobs, but no limit blocks it")
+                raise Bug(f"jobs are waiting in the limiter's queue {lane.key} although no limit blocks them")

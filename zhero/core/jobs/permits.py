@@ -1,9 +1,9 @@
-"""Permit pools and lanes, the data structures of the limiter.
+"""The data structures of the limiter: pools of permits, and the queues (*lanes*) in which jobs wait for permits.
 
 A pool enforces a concurrency limit, a rate limit, or both. Rate limits use the generic cell rate algorithm (GCRA),
-because fixed time windows would allow twice the rate at a window boundary. A pool stores one timestamp. Each start
-advances it by one *interval* (the period divided by the number of starts), and it may run ahead of the clock by the
-burst size.
+because fixed time windows would allow twice the rate at a window boundary. A pool stores one timestamp. Each job that
+starts advances the timestamp by one *interval* (the period divided by the number of jobs allowed per period). The
+timestamp may run ahead of the clock by the burst size.
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from ..schema.ids import NO_JOB, JobId
 from ..schema.values import Header, WorkKey
 
 WorkClass = tuple[WorkKey, int]
-"""The work key (task and definition) and the priority of a job."""
+"""A category of jobs, as ((task name, task definition), priority)."""
 
 PoolKey = tuple[str, bytes]
-"""The name of a limit and the encoded value of the argument by which it is partitioned."""
+"""The key of a permit pool: the limit's name, and the encoded value of the limit's `by` argument."""
 
 SLOW_INTERVAL_US = 1_000_000
-"""Interval between starts from which a rate limit counts as slow. Only slow limits replicate their state."""
+"""A rate limit is *slow* if its jobs start at least this far apart. Only the state of slow limits is replicated."""
 _US_PER_MS = 1_000
 _PADDED_US_PER_MS = 1_030
-"""Microseconds per millisecond, plus 3%, for computing the interval between starts.
+"""Microseconds per millisecond, increased by 3%. It is used to compute the interval between job starts.
 
-The margin keeps the rate within the limit although jobs take longer to reach some workers than others, and although the
-limiter catches up after a late start.
+The margin keeps the observed rate within the limit. Without it, jobs could start too close together, because some
+workers receive jobs sooner than others and because the limiter catches up after a job has started late.
 """
 _TOLERANCE_US_PER_MS = 5
-"""How late a start may be without delaying later starts, in microseconds per millisecond of the period."""
+"""How late a job may start without delaying the following jobs, in microseconds per ms of the rate limit's period."""
 
 
 class Lane:
     """A FIFO queue of jobs that need exactly the same permits.
 
     Attributes:
-        blocked_on: The pool for which the lane is waiting, if any.
-        active_count: The number of jobs of the lane that are admitted or hold permits.
+        blocked_on: The permit pool for which these jobs are waiting, or None.
+        active_count: The number of jobs from this queue that are now in the ready queue or hold permits.
         rejected_count: The number of jobs at the front that have just failed to acquire their permits.
     """
 
@@ -55,17 +55,19 @@ class Lane:
 
 
 class PermitPool:
-    """The permits of one limit, or of one partition of a limit.
+    """The permits of one limit. A limit that is partitioned by an argument has one pool for each argument value.
 
     Attributes:
         held_count: The number of jobs that hold a permit, because they are assigned or in `retrying`.
         retrying: The jobs that keep their permit while they wait for a retry.
-        admitted: The number of jobs in the ready queue, by work class. Zero counts are omitted.
-        waiting: The lanes that wait for this pool, by work class, in serving order. No queue is empty.
-        lane_count: The number of lanes that use this pool.
-        next_start_us: The time up to which the rate limit is used up or blocked.
+        admitted: The number of this pool's jobs in the ready queue, by task and priority. Zero counts are omitted.
+        waiting: The job queues (lanes) that wait for this pool, by task and priority, in the order of service. The dict
+            has no empty values.
+        lane_count: The number of job queues that use this pool.
+        next_start_us: The time until which the allowance of the rate limit is used up, or the limit is blocked.
         last_started: The job that started last, or `NO_JOB`.
-        timer_at_ms: When the limiter will next check whether the pool has opened or can be removed, or 0.
+        timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
+            is set.
     """
 
     __slots__ = (
@@ -110,31 +112,31 @@ class PermitPool:
         return self._earliest_start_us(now_ms) + ahead_count * self.interval_us <= now_ms * _US_PER_MS + _US_PER_MS - 1
 
     def _earliest_start_us(self, now_ms: int) -> int:
-        """Return the earliest time of the next start. The burst size limits how far in the past it can be."""
+        """Return the earliest time at which the next job may start. Unused burst allowance puts it in the past."""
         return self._base_us(now_ms) - (self.limit.burst - 1) * self.interval_us
 
     def _base_us(self, now_ms: int) -> int:
         return max(self.next_start_us, now_ms * _US_PER_MS - self.limit.per_ms * _TOLERANCE_US_PER_MS)
 
     def opens_at_ms(self, now_ms: int) -> int:
-        """Return the earliest time at which the rate limit allows the next start."""
+        """Return the earliest time at which the rate limit allows the next job to start."""
         return self._earliest_start_us(now_ms) // _US_PER_MS
 
     def record_start(self, job: JobId, now_ms: int) -> None:
-        """Count the start of `job` against the rate limit."""
+        """Charge the rate limit for `job`, which is about to start."""
         if self.interval_us:
             self.last_started = job
             self.next_start_us = self._base_us(now_ms) + self.interval_us
 
     def undo_start(self, job: JobId) -> None:
-        """Give back the rate limit allowance of a job that did not start after all."""
+        """Refund the rate limit for a job that was assigned but never started."""
         # If another job has started since, giving the allowance back could let two jobs start too close together.
         if self.last_started == job:
             self.last_started = NO_JOB
             self.next_start_us -= self.interval_us
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:
-        """Add `count`, which may be negative, to the number of admitted jobs of a work class."""
+        """Change the number of this pool's jobs in the ready queue by `count`, for one task and priority."""
         total = self.admitted.get(work_class, 0) + count
         if total:
             self.admitted[work_class] = total
@@ -147,12 +149,16 @@ class PermitPool:
         return -(-self.next_start_us // _US_PER_MS)
 
     def block_until(self, until_ms: int) -> None:
-        """Allow no start before `until_ms`, and no burst at that time."""
+        """Prevent jobs from starting before `until_ms`. No burst allowance builds up in the meantime."""
         self.next_start_us = max(self.next_start_us, until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us)
 
     @property
     def is_slow(self) -> bool:
-        """Whether the rate limiter state must be replicated. For a fast limit, a new primary waits one interval."""
+        """Whether jobs start so rarely under this rate limit that its state must be replicated.
+
+        A faster limit needs no replication: after a failover, the new primary waits for one interval between job
+        starts.
+        """
         return self.interval_us >= SLOW_INTERVAL_US
 
     @property

@@ -1,7 +1,7 @@
 """The order in which ready jobs are dispatched.
 
-Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. A
-flood of one task therefore does not delay another, and jobs that no worker can run block nothing. Each definition of a
+Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. So a
+large backlog of one task does not delay other tasks, and neither do jobs that no worker can run. Each definition of a
 task has its own FIFO, because a worker may accept one definition and not another.
 
 Removal is lazy. An id whose job is no longer ready is *stale*, and stays until it reaches the front or `prune` is
@@ -19,13 +19,13 @@ from ..schema.members import Incarnation
 from ..schema.values import Header, WorkKey
 
 LOWER_PRIORITY_EVERY = 16
-"""One job in this many is taken from the lower priorities, in rotation, so that no priority starves."""
+"""Every Nth job is taken from a lower priority, so that no priority starves. The lower priorities take turns."""
 
 IsReady = Callable[[JobId], bool]
 
 
 class ReadyQueue:
-    """The ids of ready jobs in dispatch order, stored as one FIFO for each priority and work key.
+    """The ids of ready jobs in dispatch order, stored as one FIFO for each priority, task and task definition.
 
     Empty FIFOs and empty priority levels are removed.
     """
@@ -39,7 +39,7 @@ class ReadyQueue:
         self.size = 0  # number of queued ids, including stale ones
 
     def __len__(self) -> int:
-        """Return the number of queued ids, including stale ones."""
+        """Return the number of queued ids, including the ids of jobs that are no longer ready."""
         return self.size
 
     def __iter__(self) -> Iterator[JobId]:
@@ -48,13 +48,13 @@ class ReadyQueue:
                 yield from fifo
 
     def push(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
-        """Add `jobs` behind all jobs with the same work key and priority."""
+        """Add `jobs` to the end of the FIFO for their task (`work`) and priority."""
         if jobs:
             self._get_fifo(work, priority).extend(jobs)
             self.size += len(jobs)
 
     def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
-        """Add a job that came back from a worker in front of all jobs with the same work key and priority."""
+        """Add a job that a worker returned to the front of the FIFO for its task (`work`) and priority."""
         self._get_fifo(work, priority).appendleft(job)
         self.size += 1
 
@@ -69,7 +69,7 @@ class ReadyQueue:
         return fifo
 
     def _remove_fifo(self, priority: int, work: WorkKey) -> None:
-        """Remove a FIFO, and its priority level if that becomes empty."""
+        """Remove the FIFO of one task (`work`) and priority. Remove the priority level too if it has no other FIFO."""
         level = self._levels[priority]
         del level[work]
         if not level:
@@ -77,9 +77,10 @@ class ReadyQueue:
             self._order.remove(-priority)
 
     def take(self, count: int, is_ready: IsReady, runnable: Container[WorkKey]) -> list[JobId]:
-        """Remove and return up to `count` jobs whose work key is in `runnable`, in order. Stale ids are dropped.
+        """Remove and return up to `count` jobs whose task and definition are in `runnable`, in dispatch order.
 
-        The cost per job is O(1) if there is only one FIFO, and O(priorities + tasks) otherwise.
+        The ids of jobs that are no longer ready are dropped. The cost per job is O(1) if there is only one FIFO, and
+        O(priorities + tasks) otherwise.
         """
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         if len(self._order) == 1:
@@ -98,7 +99,7 @@ class ReadyQueue:
     def _take_from_single_fifo(
         self, count: int, is_ready: IsReady, runnable: Container[WorkKey], taken: dict[JobId, None]
     ) -> None:
-        """Take jobs without round-robin if there is only one FIFO, which is the common case."""
+        """Move jobs into `taken` if the queue has only one FIFO. This is a fast path for the common case."""
         (level,) = self._levels.values()
         if len(level) != 1:
             return
@@ -144,9 +145,10 @@ class ReadyQueue:
             self._remove_fifo(priority, work)
 
     def waiting(self, is_ready: IsReady) -> dict[WorkKey, int]:
-        """Count the queued ids by work key. Each count includes at least one ready job, and may include stale ids.
+        """Count the queued job ids by task and definition.
 
-        The cost is O(tasks), plus O(1) for each stale id that is dropped from the front of a FIFO.
+        A count may include jobs that are no longer ready, but includes at least one ready job. The cost is O(tasks),
+        plus O(1) for each outdated id that is dropped from the front of a FIFO.
         """
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
@@ -171,7 +173,7 @@ class ReadyQueue:
         return taken
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first id of each queue. Call `waiting` first to drop stale ones."""
+        """Return the first job of each FIFO, with its task. Call `waiting` first, which drops outdated ids."""
         return [(work, fifo[0]) for level in self._levels.values() for work, fifo in level.items()]
 
     def extend(self, other: ReadyQueue) -> None:
@@ -181,7 +183,7 @@ class ReadyQueue:
                 self.push(work, priority, fifo)
 
     def prune(self, is_ready: IsReady) -> None:
-        """Remove all stale ids and duplicates."""
+        """Remove duplicate ids, and the ids of jobs that are no longer ready."""
         live = [
             (work, priority, [job for job in dict.fromkeys(fifo) if is_ready(job)])
             for priority, level in self._levels.items()
@@ -214,7 +216,10 @@ class ReadyQueues:
         yield from self._pinned.values()
 
     def __bool__(self) -> bool:
-        """Return whether any id is queued, even a stale one. This is called for every job, so it must be fast."""
+        """Return whether any job id is queued, even an outdated id.
+
+        This is called for every job, so it must be fast.
+        """
         return bool(self._pinned or self._shared.size or self._broadcasts.size)
 
     @property
@@ -223,7 +228,7 @@ class ReadyQueues:
         return bool(self._pinned or self._broadcasts.size)
 
     def __len__(self) -> int:
-        """Return the number of queued ids, including stale ones."""
+        """Return the number of queued ids, including the ids of jobs that are no longer ready."""
         pinned = sum(map(len, self._pinned.values())) if self._pinned else 0
         return self._shared.size + self._broadcasts.size + pinned
 
@@ -237,11 +242,11 @@ class ReadyQueues:
         return self._broadcasts if header.scope == "all" else self._shared
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """Remove and return all queued ids of `tasks`, including stale ones. Each FIFO keeps its order."""
+        """Remove and return all queued job ids of `tasks`, in FIFO order. Some jobs may no longer be ready."""
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
     def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None) -> None:
-        """Queue jobs that have become ready. `target` is the only member that may run them, or None for any."""
+        """Queue jobs that have become ready. If `target` is not None, only that member may run the jobs."""
         self._queue_of(header, target).push(header.work_key, header.priority, jobs)
 
     def push_front(self, header: Header, job: JobId, target: Incarnation | None) -> None:
@@ -249,7 +254,10 @@ class ReadyQueues:
         self._queue_of(header, target).push_front(header.work_key, header.priority, job)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
-        """Take up to `count` jobs for `member`, in equal parts from its pinned and the shared queue."""
+        """Remove and return up to `count` jobs for `member`.
+
+        Half of the jobs come from the shared queue, and half from the queue of jobs that only this member may run.
+        """
         is_ready, shared, pinned = self._is_ready, self._shared, self._pinned.get(member)
         if not pinned:
             return shared.take(count, is_ready, runnable)
@@ -262,29 +270,32 @@ class ReadyQueues:
         return list(taken)
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the work keys of the queued broadcast jobs."""
+        """Return the task name and definition of each kind of queued broadcast job."""
         return set(self._broadcasts.waiting(self._is_ready))
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
-        """Remove and return all broadcast jobs whose work key is in `runnable`."""
+        """Remove and return all broadcast jobs whose task and definition are in `runnable`."""
         count = len(self._broadcasts)
         return self._broadcasts.take(count, self._is_ready, runnable) if count else []
 
     @property
     def pinned_members(self) -> list[Incarnation]:
-        """The members whose pinned queue is not empty."""
+        """The members for which jobs are queued that no other member may run."""
         return [member for member, queue in self._pinned.items() if queue]
 
     def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
-        """Count the ids in the pinned queue of `member`, by work key."""
+        """Count the queued jobs that only `member` may run, by task and definition."""
         return self._pinned[member].waiting(self._is_ready)
 
     def pinned_to(self, member: Incarnation) -> list[JobId]:
-        """Return the ready jobs in the pinned queue of `member`."""
+        """Return the ready jobs that only `member` may run."""
         return [job for job in dict.fromkeys(self._pinned[member]) if self._is_ready(job)]
 
     def waiting(self) -> dict[WorkKey, int]:
-        """Count the ids in all queues by work key. Each count includes a ready job, and may include stale ids."""
+        """Count the job ids in all queues, by task and definition.
+
+        A count may include jobs that are no longer ready, but includes at least one ready job.
+        """
         counts: dict[WorkKey, int] = {}
         if not self:
             return counts
@@ -296,11 +307,11 @@ class ReadyQueues:
         return counts
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first id of each queue. Call `waiting` first to drop stale ones."""
+        """Return the first job of each FIFO, with its task. Call `waiting` first, which drops outdated ids."""
         return [head for queue in self._queues() for head in queue.heads()]
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Move the pinned queue of a member that has rejoined to its new incarnation."""
+        """Move the jobs that only incarnation `old` may run to incarnation `new`, after that member has rejoined."""
         queue = self._pinned.pop(old, None)
         if queue is not None:
             queue.extend(self._pinned.get(new, ReadyQueue()))
@@ -308,7 +319,7 @@ class ReadyQueues:
         self._shared_first.discard(old)
 
     def prune(self) -> None:
-        """Remove all stale ids."""
+        """Remove the ids of jobs that are no longer ready from all queues."""
         for queue in self._queues():
             queue.prune(self._is_ready)
         self._pinned = {member: queue for member, queue in self._pinned.items() if queue}

@@ -27,12 +27,12 @@ from ..schema.timestamps import earliest
 from ..schema.values import Outcome
 
 STALE_MAX_COUNT = 1000
-"""Number of stale ids that the expiry queues may hold, in addition to one for each stored outcome."""
+"""Number of outdated job ids that the expiry queues may hold, in addition to one for each stored outcome."""
 
 TOMBSTONE_MIN_MS = 60_000
-"""Minimum time for which a job is known to have finished, whatever its `result_ttl`.
+"""Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter.
 
-It is longer than the time for which an event loop may be blocked.
+The value is longer than the longest stall of an event loop that the cluster tolerates.
 """
 
 
@@ -61,7 +61,7 @@ class _ResultGroup:
 
 
 class ResultStore:
-    """The outcomes and ids of finished jobs, with queues that expire them in order."""
+    """Stores the outcomes and ids of finished jobs until they expire."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -83,7 +83,7 @@ class ResultStore:
         return job in self._groups or job in self._keyed_ids or job in self._tombstones
 
     def contains_none(self, jobs: Collection[JobId]) -> bool:
-        """Return whether the store has no outcome, keyed id or tombstone for any of `jobs`."""
+        """Return whether all of `jobs` are unknown to the store: it has no outcome, custom id or tombstone for them."""
         return not any(
             table and not table.keys().isdisjoint(jobs) for table in (self._groups, self._keyed_ids, self._tombstones)
         )
@@ -111,7 +111,7 @@ class ResultStore:
     def add_all(self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int) -> None:
         """Store the outcomes of distinct jobs that finished at `at_ms` with the same status.
 
-        The store keeps a reference to the list `jobs`. Each job costs one dict entry, or two if the results differ.
+        The store keeps the list `jobs` without copying it. Each job costs one dict entry, or two if the results differ.
         """
         group = _ResultGroup(at_ms + ttl_ms, jobs, outcomes[0], ttl_ms)
         if len(outcomes) > 1 and not all(map(is_, outcomes, repeat(outcomes[0]))):
@@ -139,16 +139,16 @@ class ResultStore:
         return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, self._unique_windows.get(job))
 
     def add_unique_window(self, job: JobId, window: UniqueWindow) -> None:
-        """Record the time window in which a finished unique job still prevents duplicates.
+        """Record that the finished unique `job` keeps rejecting duplicates until the end of the time `window`.
 
-        The window is ignored if the outcome of the job is not stored.
+        The call has no effect if the job's outcome is not stored.
         """
         if job in self._groups:
             self._unique_windows[job] = window
             self._by_unique_key[window.key] = job
 
     def find_duplicate(self, key: bytes, now_ms: int) -> JobId | None:
-        """Return the finished job with this unique key if its window is still open, and None otherwise."""
+        """Return the finished job with this deduplication key if that job still rejects duplicates, or else None."""
         job = self._by_unique_key.get(key)
         return job if job is not None and now_ms < self._unique_windows[job].until_ms else None
 
@@ -158,7 +158,7 @@ class ResultStore:
             del self._by_unique_key[window.key]
 
     def export(self, job: JobId, chunk: Chunk) -> int:
-        """Add everything that is stored about `job` to `chunk`, and return its approximate size in bytes."""
+        """Add everything that is stored about `job` to `chunk`, and return the approximate number of bytes added."""
         size = 0
         group = self._groups.get(job)
         if group is not None:
@@ -188,7 +188,7 @@ class ResultStore:
                 exported += [(job, table[job]) for job in filter(table.__contains__, jobs)]
 
     def jobs(self) -> list[JobId]:
-        """Return every job that has a stored outcome, keyed id or tombstone."""
+        """Return the ids of all finished jobs for which the store has an outcome, a custom id or a tombstone."""
         groups, ids = self._groups, self._keyed_ids
         others = [job for job in ids if job not in groups]
         return [*groups, *others, *[job for job in self._tombstones if job not in groups and job not in ids]]
@@ -196,7 +196,7 @@ class ResultStore:
     def merge(
         self, results: list[StoredResult], ids: list[tuple[JobId, int]], tombstones: list[tuple[JobId, int]]
     ) -> None:
-        """Add results, keyed ids and tombstones from another shard. Existing data takes precedence."""
+        """Add the results, custom ids and tombstones of another shard. Existing data is not overwritten."""
         for job, expires_at_ms in tombstones:
             if job not in self._tombstones:
                 self.add_tombstone(job, expires_at_ms - TOMBSTONE_MIN_MS)
@@ -222,9 +222,9 @@ class ResultStore:
     def mark_imported(self, jobs: list[JobId]) -> None:
         """Remember that `jobs` were imported from another primary.
 
-        That primary may only be unreachable. If it returns after the jobs have finished here and their results have
-        expired, these ids are the only way to recognize the jobs that it offers. Do not pass keyed ids, because such an
-        id may belong to a new job by then. When the table is full, its older half is dropped.
+        That primary may be unreachable but still alive. If it returns after the jobs have finished here and their
+        results have expired, these ids are the only way to recognize the jobs that it offers. Do not pass custom ids,
+        because a custom id may belong to a new job by then. When the table is full, its older half is dropped.
         """
         batch_number, expires_at_ms = self._import_batches[-1] if self._import_batches else (0, 1)
         if expires_at_ms:
@@ -258,7 +258,10 @@ class ResultStore:
             }
 
     def revive(self, job: JobId) -> None:
-        """Forget that `job` has finished, because it is live again. Its ids in the expiry queues become stale."""
+        """Forget that `job` has finished, because it will run again.
+
+        Its entries in the expiry queues become outdated.
+        """
         self._keyed_ids.pop(job, None)
         self._tombstones.pop(job, None)
         self.drop(job)
@@ -278,7 +281,7 @@ class ResultStore:
             self._prune()
 
     def _prune(self) -> None:
-        """Remove the stale ids from all result groups."""
+        """Remove the ids of jobs whose outcomes were dropped from the expiry queues."""
         groups = self._groups
         for ttl_ms, queue in list(self._expiry_queues.items()):
             for group in queue:
@@ -289,7 +292,7 @@ class ResultStore:
                 del self._expiry_queues[ttl_ms]
 
     def add_tombstone(self, job: JobId, at_ms: int) -> None:
-        """Record that `job` has finished, for longer than its outcome is kept.
+        """Record that `job` has finished. This record, the tombstone, is kept for longer than the job's outcome.
 
         The tombstone prevents a repeated request, or a primary that returns, from running the job again.
         """
@@ -304,7 +307,7 @@ class ResultStore:
             del self._tombstones[job]
 
     def add_keyed_id(self, job: JobId, at_ms: int) -> None:
-        """Remember a caller-chosen id for `id_ttl`, counted from `at_ms`, when its job last finished."""
+        """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
         expires_at_ms = self._keyed_ids[job] = at_ms + self._limits.id_ttl_ms
         self._keyed_id_queue.append((expires_at_ms, job))
         while (
@@ -329,7 +332,7 @@ class ResultStore:
             self._expire_imports(now_ms)
 
     def _evict(self, count: int) -> None:
-        """Evict up to `count` outcomes from the group that finished first."""
+        """Evict up to `count` outcomes, all from the oldest group of finished jobs."""
         queues = self._expiry_queues
         ttl_ms = (
             min(queues, key=lambda ttl_key: queues[ttl_key][0].expires_at_ms - ttl_key)

@@ -53,7 +53,7 @@ def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
 
 
 def _iter_waiting(shard: Shard) -> Iterator[JobId]:
-    """Yield the jobs of `shard` in dispatch order. The caller must remove each job before it asks for the next."""
+    """Yield the jobs of `shard` in dispatch order. The caller must remove each job before requesting the next job."""
     while shard.ready:
         yield from list(islice(shard.ready, LOOKUP_BATCH_COUNT))
     yield from shard.take_delayed()
@@ -62,14 +62,20 @@ def _iter_waiting(shard: Shard) -> Iterator[JobId]:
 
 
 def export_results(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
-    """Yield the stored results of `jobs` in chunks of about `size_bytes`. The store may change between chunks."""
+    """Yield the stored results of `jobs` in chunks of about `size_bytes`.
+
+    The result store may change between two chunks.
+    """
     builder = ChunkBuilder(shard, size_bytes)
     yield from _add_results(shard, builder, jobs)
     yield builder.take()
 
 
 def export_schedules(shard: Shard) -> Chunk:
-    """Return a chunk with the schedules, occurrences and rate limiter states. Send it after the chunks with jobs."""
+    """Return a chunk with the shard's schedules, their unfinished runs, and the rate limiter states.
+
+    Send this chunk after the chunks that contain jobs.
+    """
     schedules = [replace(schedule) for schedule in shard.schedules.values()]
     limiter_states = [
         RateLimiterState(name, value, until_ms) for (name, value), until_ms in shard.limiter_states.items()
@@ -89,7 +95,10 @@ def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Ite
 
 
 def _add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
-    """Add a live job or a dead letter to `builder`. A child job is skipped, because it is added with its parent."""
+    """Add a live job or a dead letter to `builder`.
+
+    The child job of a broadcast is skipped here, because it is added together with its parent.
+    """
     if (packed := shard.ready.get(job)) is not None:
         builder.add_queued("ready", job, packed, shard.keyed)
     elif (packed := shard.delayed.get(job)) is not None:
@@ -129,7 +138,10 @@ class ChunkBuilder:
         return chunk
 
     def add_queued(self, table_name: str, job: JobId, packed: bytes, keyed: Container[JobId]) -> None:
-        """Add a packed job to the "ready" or "delayed" list. `keyed` contains the jobs with caller-chosen ids."""
+        """Add a waiting job, in its compact byte form, to the chunk's "ready" or "delayed" list (`table_name`).
+
+        `keyed` contains the jobs that have a custom id.
+        """
         chunk, old_number = self.chunk, packed[:4]
         number = self._header_numbers.get(old_number)
         if number is None:
@@ -143,7 +155,7 @@ class ChunkBuilder:
         self.size += len(packed) + 40
 
     def add_recorded(self, job: JobId) -> None:
-        """Add a job that has a record. For a broadcast job, also add its unfinished child jobs."""
+        """Add the `JobRecord` of `job` to the chunk. For a broadcast job, also add the unfinished child jobs."""
         shard, chunk = self._shard, self.chunk
         children = shard.broadcasts.get(job)
         for member_job in (job, *(children.pending if children is not None else ())):
@@ -161,7 +173,7 @@ class ChunkBuilder:
             )
 
     def add_records_from(self, other: Chunk) -> None:
-        """Add the records that `add_recorded` has put into another chunk."""
+        """Copy the job records, with their broadcast state and custom ids, from `other` into the current chunk."""
         self.chunk.records += other.records
         self.chunk.broadcasts += other.broadcasts
         self.chunk.keyed += other.keyed

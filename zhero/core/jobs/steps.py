@@ -15,9 +15,9 @@ from ..schema.records import JobRecord
 from ..schema.values import JobState, Progress
 
 SHOWN_TASKS_MAX_COUNT = 3
-"""Maximum number of task names that are shown as the dependencies of a waiting step."""
+"""Maximum number of task names that a job listing shows as the dependencies of a waiting workflow step."""
 SCANNED_STEPS_MAX_COUNT = 100
-"""Maximum number of dependencies that are examined to find the task names to show."""
+"""Maximum number of a workflow step's dependencies that are examined to find task names for a job listing."""
 
 
 class StepIndex:
@@ -26,7 +26,7 @@ class StepIndex:
     Attributes:
         jobs: The live jobs and dead letters of each workflow, including the root job.
         completed: The steps that have succeeded and keep their results for later steps.
-        changed: The jobs of each workflow that were added, finished or removed. The primary consumes this.
+        changed: The jobs of each workflow that were added, finished or removed since the primary last processed them.
         deferred: The workflows with work that did not fit into the last loop iteration.
     """
 
@@ -51,7 +51,11 @@ class StepIndex:
             self.completed.pop(record.job, None)
 
     def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
-        """Return, for display, the tasks that a waiting step depends on, or the active tasks for a root job."""
+        """Return the names of the tasks that a workflow job is waiting for, for display.
+
+        For a step, these are the tasks of its unfinished dependencies. For the job that represents the whole workflow,
+        these are the tasks of the active steps.
+        """
         step = record.header.step
         if step is None or not record.is_waiting_step:
             return ()
@@ -68,12 +72,12 @@ class StepIndex:
         return tuple(islice(dict.fromkeys(other.header.task for other in found), SHOWN_TASKS_MAX_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
-        """Return how many jobs of a workflow have succeeded, out of those that exist so far."""
+        """Return the number of a workflow's jobs that have succeeded, and the total number created so far."""
         jobs = self.jobs[flow].keys()
         return Progress(len(jobs & self.completed.keys()), len(jobs) - 1)
 
     def remove(self, record: JobRecord) -> None:
-        """Remove a job that has left the shard from the index."""
+        """Remove a job from the index after the job has left the shard."""
         step = record.header.step
         if step is None:
             return

@@ -1,7 +1,8 @@
-"""Ready jobs that may not start yet, because the entry that made them ready is not committed.
+"""Ready jobs that may not start yet, because the log entry that made them ready is not committed.
 
-There is one queue for each requested number of replicas. Each queue is in log order, so only its first group needs to
-be checked. Cancelled jobs are not removed: the shard checks that a job is still ready when its group is released.
+The jobs of one entry form a group. There is one queue of groups for each requested number of replicas. Each queue is in
+log order, so only its first group needs to be checked. Cancelled jobs are not removed: when a group is committed, the
+shard checks that each job is still ready.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class UncommittedGroup:
 
 
 class UncommittedJobs:
-    """Groups of ready jobs that wait for their entries to be committed.
+    """Groups of ready jobs that wait for their log entries to be committed.
 
     Attributes:
         queues: The groups, by the number of replicas that they wait for. No queue is empty.
@@ -53,7 +54,7 @@ class UncommittedJobs:
             yield from queue
 
     def add(self, replica_count: int, group: UncommittedGroup) -> None:
-        """Add a group behind the other groups that wait for `replica_count` replicas."""
+        """Append a group of jobs to the queue of groups that wait for `replica_count` replicas."""
         queue = self.queues.get(replica_count)
         if queue is None:
             self.queues[replica_count] = deque([group])
@@ -76,13 +77,13 @@ class UncommittedJobs:
         return list(self.queues)
 
     def work(self, replica_count: int) -> set[WorkKey]:
-        """Return the work keys of the jobs that wait for `replica_count` replicas."""
+        """Return the task name and definition of each kind of job that waits for `replica_count` replicas."""
         return {group.header.work_key for group in self.queues.get(replica_count, ())}
 
     def take_committed(self, commit_index: Callable[[int], int]) -> list[UncommittedGroup]:
-        """Remove and return the groups whose entries are committed.
+        """Remove and return the groups of jobs whose log entries are committed.
 
-        `commit_index` returns the index of the last entry that the given number of backups have.
+        `commit_index` takes a number of backups, and returns the last log index that so many backups have stored.
         """
         committed: list[UncommittedGroup] = []
         for replica_count in [*self.queues]:
@@ -103,7 +104,8 @@ class UncommittedJobs:
         """Remove and return up to `count` jobs that wait for `replica_count` replicas, in order.
 
         Args:
-            is_barrier: Returns whether to stop at a group, and take nothing from it or from later groups.
+            is_barrier: Returns whether to stop at a group of jobs. No job is taken from that group or from later
+                groups.
             can_take: Returns whether the jobs of a group may be taken. Other groups are skipped.
         """
         queue = self.queues.get(replica_count)
@@ -122,7 +124,7 @@ class UncommittedJobs:
         return taken
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Pin the groups of a member that has rejoined to its new incarnation."""
+        """Move the jobs that only incarnation `old` may run to incarnation `new`, after that member has rejoined."""
         for group in self:
             if group.target == old:
                 group.target = new

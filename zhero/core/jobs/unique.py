@@ -1,7 +1,8 @@
 """An index of the live unique jobs of a shard, by their deduplication key (`Header.unique`).
 
-Most keys have one job. A key has several when a new job must follow the running one (`is_sequential`), when a new job
-may replace only a waiting one, or when both sides of a network partition accepted a job with that key.
+Most keys have one job. A key has several jobs in three cases: a new job must run after the running job
+(`is_sequential`), a new job may replace only a job that has not started, or both sides of a network partition accepted
+a job with that key.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ..schema.values import JobState
 
 
 class UniqueJobs:
-    """The live jobs of each unique key, in enqueue order. `records` holds the job records of the shard."""
+    """An index of the live jobs by deduplication key, in enqueue order. `records` holds the shard's job records."""
 
     def __init__(self, records: Mapping[JobId, JobRecord]) -> None:
         self._records = records
@@ -29,7 +30,7 @@ class UniqueJobs:
             insort(self._jobs.setdefault(unique.key, []), (record.enqueued_at_ms, record.job), key=itemgetter(0))
 
     def remove(self, record: JobRecord) -> JobId | None:
-        """Remove a job that is no longer live, and return the next job with its key if that job is ready."""
+        """Remove a job that is no longer live. Return the next job with the same key if that job is ready, or None."""
         unique = record.header.unique
         if unique is None:
             return None
