@@ -18,11 +18,12 @@ class LimitSpec:
         name: The name of the limit. A limit private to one task has brackets in its name, so that it cannot collide
             with a shared limit.
         running: The maximum number of jobs that run at once; 0 means unlimited.
-        by: The name of a parameter. Each of its values is limited separately. Empty means one limit for all jobs.
+        by: The name of a task parameter. Each value of that parameter has its own limit. If empty, all jobs share one
+            limit.
         default: The encoded value to use for a job that omits the `by` argument.
         in_order: Strict FIFO: a job that waits for a retry blocks later jobs.
         starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
-        burst: How many of those jobs may start at the same time.
+        burst: How many jobs may start at the same moment under the rate limit.
     """
 
     name: str
@@ -51,12 +52,14 @@ class UniqueRule:
     Do not rename the class or its fields: they are part of the task table hash that members exchange.
 
     Attributes:
-        by: The names of the parameters to compare; empty means all.
-        then: "keep" returns the existing job. "replace" gives a waiting job the new arguments. "again" does that too,
-            and enqueues a follow-up job if the existing one is running. "raise" refuses the new job.
-        per_ms: How long after its enqueue a job blocks duplicates, even after it has succeeded; 0 means until it
-            finishes.
-        max_wait_ms: A job runs at most this long after its enqueue, however often it is replaced; 0 means no limit.
+        by: The names of the parameters to compare. If empty, all parameters are compared.
+        then: The action for a duplicate. "keep" returns the existing job. "replace" gives a waiting job the new
+            arguments. "again" acts like "replace", but if the existing job is running, it enqueues a second job to run
+            afterwards. "raise" refuses the new job.
+        per_ms: How long a job rejects duplicates, counted from when it was enqueued, even if it has succeeded; 0 means
+            until the job finishes.
+        max_wait_ms: The longest time for which replacements may postpone a job, counted from when it was enqueued; 0
+            means no limit.
         defaults: The encoded default values of the compared parameters that a caller may omit.
     """
 
@@ -83,7 +86,9 @@ class UniqueKey:
 
 
 class RateLimiterState(NamedTuple):
-    """The time up to which a rate limit's starts are used up, or its jobs are snoozed.
+    """The time until which no further job may start under a limit.
+
+    Either the allowance of the rate limit is used up until then, or a job has snoozed all jobs of the limit.
 
     Attributes:
         name: The name of the limit.

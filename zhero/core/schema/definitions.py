@@ -1,8 +1,9 @@
-"""Definitions, which identify the code of a task and decide which versions of that code can run a job.
+"""Task definitions, which identify the version of a task's code and decide which members can run a job.
 
-Members advertise a definition for each task, and a job records the definition of the process that enqueued it. The
-primary compares the two when it assigns the job (`MemberList.match`). A definition travels as one string, because it is
-part of every job header and is hashed on every assignment, but is parsed only when the members change.
+Each member advertises a definition for each of its tasks. A job records the definition in the process that enqueued it.
+The primary compares these two definitions when it assigns the job (`MemberList.match`). A definition is sent and stored
+as one string, because it is part of every job header and is hashed on every assignment. The string is parsed only when
+the members change.
 """
 
 from __future__ import annotations
@@ -15,17 +16,20 @@ _ANY = "**"
 
 
 class Definition(NamedTuple):
-    """One version of a task's code. The defaults mean "unknown", which never excludes a member.
+    """A description of one version of a task's code.
+
+    The default value of a field means "unknown". An unknown field never prevents a member from running a job.
 
     Attributes:
         function: The module and qualified name, as the defining process imported them.
         file: The name of the source file, without its folder.
         digest: A hash of the code.
         version: The task's `version` option.
-        required: The names of the parameters without a default. For a job: the arguments that it certainly has.
-        optional: The names of the parameters with a default. For a job: the arguments that it may have.
+        required: The names of the parameters without a default. In a job's definition: the arguments that the job has.
+        optional: The names of the parameters with a default. In a job's definition: the arguments that the job may
+            have.
         takes_any: The function accepts any keyword argument.
-        has_signature: The three fields above are known.
+        has_signature: Whether `required`, `optional` and `takes_any` are known.
     """
 
     function: str = ""
@@ -47,7 +51,10 @@ class Definition(NamedTuple):
         return text if len(text) <= DEFINITION_MAX_LENGTH else "\0".join(fields)
 
     def is_same_program(self, other: Definition) -> bool:
-        """Return whether two definitions may be the same task: their code or their file name matches, or is unknown."""
+        """Return whether two definitions may describe the same task, and not two unrelated tasks with one name.
+
+        This is the case if their code hashes or their file names are equal or unknown.
+        """
         if self.digest and other.digest:
             return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
         if not (self.function and other.function):
@@ -65,9 +72,11 @@ class Definition(NamedTuple):
         return self.takes_any or (not job.takes_any and names.issuperset((*job.required, *job.optional)))
 
     def called_with(self, params: bytes) -> Definition:
-        """Narrow the optional parameters to those that occur in these encoded arguments.
+        """Return a copy of this definition that describes a call with the encoded arguments `params`.
 
-        The search for a name can also hit a value. That only makes the job prefer a member that knows the name.
+        The optional parameters that occur in `params` become required, and the other optional parameters are removed.
+        The search for a parameter name can also match an argument value. Such a false match is harmless: the job only
+        prefers a member whose function has that parameter.
         """
         given = tuple([name for name in self.optional if _as_key(name) in params])
         return self._replace(required=self.required + given, optional=())

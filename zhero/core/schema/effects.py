@@ -1,7 +1,7 @@
 """Effects, which are the actions that the engine asks the runtime to perform, and the outbox that collects them.
 
-All components append to one shared `Outbox`. The engine drains it at the end of each input and returns the effects, so
-the runtime cannot forget to flush.
+All components append to one shared `Outbox`. The engine empties the outbox after it has handled each message, call or
+timer, and returns the effects. So the runtime cannot forget to flush.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Send:
 
 @dataclass(slots=True)
 class SendToEndpoint:
-    """Send a frame to an address whose member is not known yet, in order to join it. The frame may be lost."""
+    """Send a frame to an address whose member is not known yet, to join that cluster. The frame may be lost."""
 
     endpoint: str
     frame: Frame
@@ -37,7 +37,7 @@ class SendToEndpoint:
 
 @dataclass(slots=True)
 class Connect:
-    """Connect to a member and subscribe to its heartbeats. This is repeated if the member's endpoints change."""
+    """Connect to a member and subscribe to its heartbeats. The engine repeats this if the member's addresses change."""
 
     member: MemberInfo
 
@@ -58,17 +58,21 @@ class Probe:
 
 @dataclass(slots=True)
 class Start:
-    """Start these runs. The runtime must call `Engine.handle_started` and then `Engine.handle_finished` for each."""
+    """Start running these jobs.
+
+    For each run, the runtime must call `Engine.handle_started` and then `Engine.handle_finished`.
+    """
 
     runs: list[Run]
 
 
 @dataclass(slots=True)
 class Stop:
-    """Stop a run if possible. The runtime must still call `Engine.handle_finished` for it.
+    """Stop a running job if possible. The runtime must still call `Engine.handle_finished` for the job.
 
     Attributes:
-        requeue: The job is not cancelled. The node is shutting down, and the report must be an `interrupted_report`.
+        requeue: Whether the job is stopped because the node is shutting down, and not because it was cancelled. The
+            runtime must then report the run with `interrupted_report`.
     """
 
     job: JobId
@@ -77,7 +81,7 @@ class Stop:
 
 @dataclass(slots=True)
 class Reply:
-    """Deliver the answer to a call from the node's own process."""
+    """Deliver the engine's answer to a call that was made in the node's own process."""
 
     ref: int
     answer: Answer
@@ -85,7 +89,7 @@ class Reply:
 
 @dataclass(slots=True)
 class Persist:
-    """Write these operations to the journal atomically, in ticket order.
+    """Write these operations to the journal atomically. Writes must happen in the order of their `ticket` numbers.
 
     The runtime must then call `Engine.handle_persisted` or `Engine.handle_persist_failed`.
     """
@@ -105,26 +109,31 @@ Effect = Send | SendToEndpoint | Connect | Disconnect | Probe | Start | Stop | R
 
 
 class PeerCaller(NamedTuple):
-    """A member that has forwarded a call, for itself or for one of its callers."""
+    """The sender of a call that another member has forwarded to this node: that member and its request id (`ref`)."""
 
     incarnation: Incarnation
     ref: int
 
 
 Caller = int | tuple[Incarnation, int] | PeerCaller
-"""The origin of a call: a ref of the node's own process, a client with its ref, or a member with its ref."""
+"""The sender of a call, to which the answer is addressed.
+
+It is a request id for a call from the node's own process, an `(incarnation, request id)` pair for a call from a client,
+and a `PeerCaller` for a call from another member.
+"""
 
 
 class Outbox:
-    """The effects of one input, in order. Its size is bounded by what one input can cause.
+    """Collects, in order, the effects that the engine produces while it handles one message, call or timer.
 
-    Starts are merged into one effect, and messages to the same process into one frame.
+    The outbox is emptied afterwards, which bounds its size. All jobs to start are merged into one effect, and all
+    messages to the same process are merged into one frame.
 
     Attributes:
-        pending_work: The dirty flags. They are for the engine, not for the runtime.
-        listening: Whether to create routine job events.
-        unreliable: Messages by receiver that may be lost. They wait here until the link packs them into frames.
-        reliable: Messages by receiver that must arrive, each with its estimated size in bytes.
+        pending_work: Flags that show which components of the engine have work to do. The runtime does not use them.
+        listening: Whether to create routine job events, such as "queued" and "started".
+        unreliable: The messages that may be lost, by receiver. They wait here until they are packed into frames.
+        reliable: The messages that must arrive, by receiver, each with its estimated size in bytes.
     """
 
     __slots__ = ("_effects", "_starts", "listening", "pending_work", "reliable", "unreliable")
@@ -142,7 +151,7 @@ class Outbox:
         self.unreliable.setdefault(to, []).append(message)
 
     def send_reliable(self, to: Incarnation, message: Message, estimated_bytes: int = 64) -> None:
-        """Send a message to a member exactly once and in order, provided that this incarnation remains a member."""
+        """Send a message that arrives exactly once and in order, unless the receiver stops being a member."""
         if to in self.reliable:
             self.reliable[to].append((message, estimated_bytes))
         else:
@@ -182,7 +191,7 @@ class Outbox:
         return not (self._effects or self._starts or self.unreliable or self.reliable)
 
     def drain(self) -> list[Effect]:
-        """Remove and return all effects in the order in which they were added, followed by the pending starts."""
+        """Remove and return all effects in the order in which they were added. The jobs to start come last."""
         effects, self._effects = self._effects, []
         if self._starts:
             effects.append(Start(self._starts))

@@ -21,12 +21,12 @@ from .values import Header, Outcome
 
 @dataclass(slots=True)
 class Put:
-    """New jobs that share one header were enqueued.
+    """A log entry: new jobs that share one header (task and options) were enqueued.
 
     Attributes:
         due_at_ms: When the jobs are due; 0 means immediately.
-        keyed: The ids are remembered after the jobs finish.
-        more: More entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
+        keyed: Whether the jobs have custom ids, which the shard remembers after the jobs finish.
+        more: Whether more log entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
     """
 
     header: Header
@@ -46,10 +46,10 @@ class Due:
 
 @dataclass(slots=True)
 class Assigned:
-    """Jobs were assigned to a worker, each for its next attempt.
+    """A log entry: jobs were assigned to a worker, and the attempt number of each job increases.
 
     Attributes:
-        limiter_states: The state of rate limits whose next start is now far in the future.
+        limiter_states: The states of the rate limits that will not allow another job to start for a long time.
     """
 
     jobs: list[JobId]
@@ -59,21 +59,24 @@ class Assigned:
 
 @dataclass(slots=True)
 class Unassigned:
-    """A worker returned these jobs without starting them. The attempt is not counted."""
+    """A log entry: a worker returned these jobs without starting them. The attempt is not counted."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class DoubtCleared:
-    """The former primary or an operator confirmed that these doubtful jobs never started, so they may run."""
+    """A log entry: these at-most-once jobs may run, because it is now known that they never started.
+
+    The confirmation comes from an operator, or from the former primary, which had been unreachable.
+    """
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class Orphaned:
-    """The worker of these jobs died. The attempt stays counted, but uses no retry.
+    """A log entry: the worker of these jobs died. The attempt is counted, but does not use up a retry.
 
     Attributes:
         killed: The jobs that the worker may have been running when it died.
@@ -85,7 +88,10 @@ class Orphaned:
 
 @dataclass(slots=True)
 class Adopted:
-    """A worker turned out to hold these jobs, with these attempt numbers, because a former primary assigned them."""
+    """A log entry: `worker` already has these jobs, because a former primary assigned them.
+
+    `attempts[i]` is the attempt number of `jobs[i]`.
+    """
 
     jobs: list[JobId]
     attempts: list[int]
@@ -94,7 +100,7 @@ class Adopted:
 
 @dataclass(slots=True)
 class Done:
-    """Jobs finished for good. `outcomes[i]` is the outcome of `jobs[i]`."""
+    """A log entry: these jobs have finished and will not run again. `outcomes[i]` is the outcome of `jobs[i]`."""
 
     jobs: list[JobId]
     outcomes: list[Outcome]
@@ -103,11 +109,11 @@ class Done:
 
 @dataclass(slots=True)
 class RetryAt:
-    """A run finished, and the job runs again at `due_at_ms`.
+    """A log entry: an attempt of the job has finished, and the job runs again at `due_at_ms`.
 
     Attributes:
         uses_retry: The run counts against the job's `retries`.
-        limiter_states: The state of the limits that this run has snoozed.
+        limiter_states: The states of the limits that the job has blocked by snoozing.
     """
 
     job: JobId
@@ -128,7 +134,10 @@ class DeadLettered:
 
 @dataclass(slots=True)
 class CancelRequested:
-    """A caller asked to cancel an assigned job. The worker's report decides how the job finishes."""
+    """A log entry: a caller asked to cancel a job that is assigned to a worker.
+
+    The job's final status depends on the result that the worker reports.
+    """
 
     job: JobId
 
@@ -138,7 +147,7 @@ class Revived:
     """An operator retried a dead letter. The job's retry count starts again from zero.
 
     Attributes:
-        target: The member that runs the job, if it is a child job whose original member is gone.
+        target: The member that must run the job instead, if the job is part of a broadcast and its member is gone.
     """
 
     job: JobId
@@ -201,7 +210,7 @@ class ScheduleStopped:
 
 @dataclass(slots=True)
 class ScheduleAdvanced:
-    """A schedule advanced to occurrence `number`, and the job for that occurrence was enqueued.
+    """A log entry: a schedule advanced to its run with this `number`, and the job for that run was enqueued.
 
     One entry does both, so the death of the primary can neither skip nor repeat an occurrence.
 
@@ -218,10 +227,13 @@ class ScheduleAdvanced:
 
 @dataclass(slots=True)
 class Imported:
-    """A chunk of another primary's shard was merged into this shard. None of its live jobs was here before.
+    """A log entry: a chunk of another primary's shard was merged into this shard.
+
+    The chunk contains only live jobs that this shard did not have.
 
     Attributes:
-        source: The shard that the chunk comes from. Later fencing tokens exceed the ones that it issued.
+        source: The shard that the chunk comes from. From now on, this shard issues higher fencing tokens than `source`
+            did.
     """
 
     source: ShardId
@@ -237,7 +249,9 @@ class Moved:
 
 @dataclass(slots=True)
 class PrimaryRejoined:
-    """The primary continues under a new incarnation. Its own runs continue, unless it has restarted.
+    """A log entry: the primary continues under a new incarnation.
+
+    The jobs that the primary itself is running continue, unless its process has restarted.
 
     Attributes:
         restarted: The primary is a new process. The runs of the old process are lost, and fencing tokens increase.

@@ -18,7 +18,7 @@ from .values import Failure, Status
 
 @dataclass(slots=True)
 class JobQueued:
-    """A job was accepted. It is due in `run_in_ms`, or immediately if that is 0."""
+    """An event: a job was accepted. The job is due in `run_in_ms`, or immediately if `run_in_ms` is 0."""
 
     job: JobId
     task: str
@@ -49,7 +49,7 @@ class JobStarted:
 
 @dataclass(slots=True)
 class JobRetried:
-    """A run finished without success, and the job waits for its next run."""
+    """An event: an attempt of a job did not succeed, and the job will run again in `run_in_ms`."""
 
     job: JobId
     task: str
@@ -94,9 +94,9 @@ class TaskPaused:
 
     Attributes:
         where: Encoded arguments. Only jobs with these values are affected.
-        since_ms: The time since the pause was issued.
-        ends_in_ms: The time until the pause expires; 0 means that it lasts until it is lifted.
-        is_lifted: The pause is over, and the jobs start again.
+        since_ms: The time since the jobs were paused or resumed.
+        ends_in_ms: The time until the jobs resume automatically; 0 if they stay paused until a user resumes them.
+        is_lifted: Whether the jobs were resumed.
     """
 
     task: str
@@ -125,7 +125,7 @@ class TaskUnscheduled:
 
 @dataclass(slots=True)
 class TaskMissing:
-    """Jobs are waiting for a task that no member has."""
+    """An event: jobs are waiting for a task that is not defined on any member."""
 
     task: str
     waiting: int
@@ -133,7 +133,10 @@ class TaskMissing:
 
 @dataclass(slots=True)
 class FunctionMissing:
-    """No member has the function that jobs were enqueued for. They run the task's current function, `replacement`."""
+    """An event: jobs were enqueued for a `function` that no member has any more.
+
+    The jobs run `replacement` instead, which is the function that now has the task's name.
+    """
 
     task: str
     function: str
@@ -142,11 +145,11 @@ class FunctionMissing:
 
 @dataclass(slots=True)
 class TaskMixed:
-    """Members define a task differently.
+    """An event: members have different definitions of the same task.
 
     Attributes:
         others: The number of members whose definition differs from the one in effect on this node.
-        functions: The functions behind the task name, if they differ between members.
+        functions: The functions that are registered under the task's name, if they differ between members.
     """
 
     task: str
@@ -164,7 +167,7 @@ class DeadLetterDropped:
 
 @dataclass(slots=True)
 class ReportIgnored:
-    """A run report was ignored, because it belongs to an older attempt or the job has already finished."""
+    """An event: a worker's result was ignored, because it is for an older attempt or the job has already finished."""
 
     job: JobId
     attempt: int
@@ -241,7 +244,10 @@ class PeerOutdated:
 
 @dataclass(slots=True)
 class PeerUnresponsive:
-    """A member sends heartbeats but has acknowledged no message for `waited_ms`, or responds again (`is_over`)."""
+    """An event: a member sends heartbeats, but has not acknowledged any message for `waited_ms`.
+
+    If `is_over` is true, the member has started to acknowledge messages again.
+    """
 
     member: MemberInfo
     waited_ms: int
@@ -267,14 +273,20 @@ class Joined:
 
 @dataclass(slots=True)
 class ProcessPaused:
-    """This process did not run for `duration_ms`. It confirms its membership with its peers before it starts jobs."""
+    """An event: this process was suspended or stalled for `duration_ms`.
+
+    The node starts no jobs until a peer has confirmed that the node is still a member.
+    """
 
     duration_ms: int
 
 
 @dataclass(slots=True)
 class MembershipConfirmed:
-    """After a `ProcessPaused` event, a peer confirmed that this node is still a member, or no peer is left."""
+    """An event: this node resumes work after a stall (`ProcessPaused`).
+
+    Either a peer has confirmed that the node is still a member, or the node has no peers left.
+    """
 
 
 @dataclass(slots=True)
@@ -293,7 +305,7 @@ class IdentityTaken:
 
 @dataclass(slots=True)
 class OwnerChanged:
-    """The delayed shard has a new owner. `is_self` is true if the owner is this node."""
+    """An event: the delayed queue has a new owner (elected leader). `is_self` is true if that is this node."""
 
     owner: MemberInfo
     epoch: int
@@ -302,7 +314,7 @@ class OwnerChanged:
 
 @dataclass(slots=True)
 class TakeoverCompleted:
-    """This node took over the shard of the member `name`, with `jobs` unfinished jobs."""
+    """An event: this node took over the shard of the member called `name`. `jobs` counts the unfinished jobs."""
 
     name: str
     jobs: int
@@ -310,7 +322,10 @@ class TakeoverCompleted:
 
 @dataclass(slots=True)
 class JobsInDoubt:
-    """This node took over `jobs` at-most-once jobs that the unreachable member `name` may have started."""
+    """An event: this node took over at-most-once jobs that an unreachable member may already have started.
+
+    `name` is the name of that member, and `jobs` is the number of such jobs.
+    """
 
     name: str
     jobs: int
@@ -318,7 +333,10 @@ class JobsInDoubt:
 
 @dataclass(slots=True)
 class Recovered:
-    """This node restored `jobs` jobs of its own and `replicas` replicas of other shards from its journal."""
+    """An event: this node restored its state from its journal.
+
+    `jobs` is the number of the node's own jobs, and `replicas` is the number of replicas of other nodes' shards.
+    """
 
     jobs: int
     replicas: int
@@ -326,7 +344,10 @@ class Recovered:
 
 @dataclass(slots=True)
 class MajorityLost:
-    """This node cannot reach a majority of the members. In majority mode, it now starts no jobs."""
+    """An event: this node cannot reach a majority of the members.
+
+    With `partition="majority"`, it stops starting jobs.
+    """
 
     reason: str
 
@@ -348,16 +369,16 @@ class DiskFull:
 
 @dataclass(slots=True)
 class DiskFailed:
-    """A journal write or sync failed. The contents of the disk are unknown, so this node must stop."""
+    """An event: writing or syncing the journal failed. The journal's contents are unknown, so this node must stop."""
 
     reason: str
 
 
 @dataclass(slots=True)
 class JournalLate:
-    """The journal is behind because its disk is full or slow, or it has caught up (`is_over`).
+    """An event: journal writes are delayed because the disk is full or slow, or they have caught up (`is_over`).
 
-    While the journal is behind, the node does not wait for it, and only replicas protect new jobs.
+    While writes are delayed, the node accepts jobs without waiting for the journal. Only replicas protect these jobs.
     """
 
     is_over: bool
@@ -372,7 +393,10 @@ class JournalLost:
 
 @dataclass(slots=True)
 class Degraded:
-    """This node has `jobs` under-replicated jobs. A count of 0 means that all are fully replicated again."""
+    """An event: `jobs` is the number of this node's jobs that have too few replicas.
+
+    0 means that the problem is over.
+    """
 
     jobs: int
 

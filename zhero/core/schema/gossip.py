@@ -1,6 +1,7 @@
 """Membership messages: heartbeats, failure detection, member updates and task tables.
 
-Except for the task tables, these messages are repeated or soon outdated, so losing one does no harm.
+A task table lists the tasks that a member can run. All other messages here are repeated or soon outdated, so the loss
+of a message does no harm.
 """
 
 from __future__ import annotations
@@ -12,13 +13,18 @@ from .members import Incarnation, MemberInfo, MemberUpdate
 from .values import Pause, TaskSpec
 
 PROTOCOL = 2
-"""The feature level of this version. Each level adds fields and entries that earlier versions do not understand.
+"""The protocol version of this release.
 
-1: `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced`, `CheckpointSaved`.
-2: `AssignJobs.after_index`.
+Each protocol version adds message fields and log entries that earlier releases do not understand:
+
+Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced` and `CheckpointSaved`.
+Version 2 added `AssignJobs.after_index`.
 """
 OLDEST_PROTOCOL = 2
-"""The feature level of the previous release. Older nodes must not be in the cluster, and a warning names them."""
+"""The oldest protocol version that a member may use, which is that of the previous release.
+
+If a member uses an older version, the node logs a warning with that member's name.
+"""
 
 
 @dataclass(slots=True)
@@ -27,16 +33,17 @@ class Heartbeat:
 
     Attributes:
         number: A sequence number, from 1.
-        join_number: The member's position in the order of joining; 0 if it has not joined yet.
-        view_hash: A hash of its member list.
-        tasks_hash: A hash of its task table.
-        slots: How many jobs it wants to hold.
-        busy: How many jobs it holds.
-        age_ms: The time since the last iteration of its event loop.
-        paused: Its listening socket accepts no connections at the moment, so a refused connection proves nothing.
-        at_ms: Its clock when the heartbeat was made, or slightly earlier; 0 if not given.
-        full_percent: How much of its job storage is used, by its own jobs and by replicas.
-        protocol: Its feature level; see `PROTOCOL`.
+        join_number: The sender's position in the order of joining; 0 if the sender has not joined yet.
+        view_hash: A hash of the sender's member list.
+        tasks_hash: A hash of the list of tasks that the sender can run.
+        slots: How many jobs the sender accepts at once.
+        busy: How many jobs are currently assigned to the sender.
+        age_ms: The time since the last iteration of the sender's event loop.
+        paused: Whether the sender is temporarily not accepting connections. If so, a refused connection does not show
+            that the sender is dead.
+        at_ms: The sender's clock when the heartbeat was made, or slightly earlier; 0 if not given.
+        full_percent: How much of the sender's job storage is used, by its own jobs and by replicas.
+        protocol: The sender's protocol version; see `PROTOCOL`.
     """
 
     number: int
@@ -54,7 +61,7 @@ class Heartbeat:
 
 @dataclass(slots=True)
 class Ping:
-    """Check that a member is alive and knows the sender. If it does, it replies with `Pong`."""
+    """A check that the receiver is alive. A receiver that knows the sender as a member replies with `Pong`."""
 
     ref: int
 
@@ -107,7 +114,10 @@ class MemberUpdates:
 
 @dataclass(slots=True)
 class SyncMembers:
-    """The sender's whole member list, starting with the sender. If `wants_reply` is set, the receiver sends its own."""
+    """The sender's whole member list, in which the sender comes first.
+
+    If `wants_reply` is set, the receiver replies with its own member list.
+    """
 
     updates: list[MemberUpdate]
     wants_reply: bool
@@ -122,7 +132,7 @@ class IdentityInUse:
 
 @dataclass(slots=True)
 class GetTaskTable:
-    """Ask a member for its `TaskTable`."""
+    """Ask a member for the list of tasks that it can run. The reply is a `TaskTable`."""
 
 
 @dataclass(slots=True)
@@ -130,10 +140,11 @@ class TaskTable:
     """The tasks that the sender can run.
 
     Attributes:
-        slots: How many jobs the sender wants to hold. Receivers use it until its first heartbeat arrives.
-        hash: The hash of the table, as in the sender's heartbeats. A receiver cannot always
-            compute it, because decoding drops the options that its version does not know.
-        pauses: All pauses that the sender knows.
+        slots: How many jobs the sender accepts at once. Receivers use this value until the sender's first heartbeat
+            arrives.
+        hash: The hash of the table, as in the sender's heartbeats. A receiver cannot always compute the hash itself,
+            because an older release drops unknown task options when it decodes the table.
+        pauses: All pause rules that the sender knows.
     """
 
     specs: list[TaskSpec]

@@ -21,7 +21,7 @@ NO_JOB = JobId(0)
 
 
 class IdSource:
-    """A generator of job ids: a random origin in the upper 64 bits and a counter in the lower 64 bits."""
+    """A generator of job ids. The upper 64 bits of each id are a fixed random value, and the lower 64 are a counter."""
 
     __slots__ = ("_next",)
 
@@ -59,12 +59,12 @@ def _digest(kind: bytes, *parts: bytes) -> JobId:
 
 
 def occurrence_id(task: str, number: int) -> JobId:
-    """Return the job id of a periodic task's occurrence `number`. Every node computes the same id."""
+    """Return the job id for the scheduled run of `task` that has this `number`. Every node computes the same id."""
     return _digest(b"round", task.encode(), number.to_bytes(8))
 
 
 def display_id(job: JobId, key: str) -> str:
-    """Return the id to show to users: the custom id if the job has one, or else its 32 hexadecimal digits."""
+    """Return the id to show to users: the custom id (`key`) if there is one, or else `job` in hexadecimal."""
     return key or format_job_id(job)
 
 

@@ -1,8 +1,8 @@
 """The operations that the engine writes to a journal, and the contents that it reads back at startup.
 
-A journal consists of segments. A segment stores one shard, for which this node is the primary or a backup. It holds the
-state of the jobs at the last compaction, followed by the entries since then. Compaction replaces the entries with the
-current state, so only jobs that outlive a compaction are written a second time.
+A journal consists of segments. A segment stores one shard, for which this node is the primary or a backup. The segment
+holds the state of the jobs at the last compaction, followed by the log entries since then. Compaction replaces the
+entries with the current state, so only jobs that outlive a compaction are written a second time.
 
 The state is stored in chunks, numbered from 1. For each job, the newest chunk that mentions it is authoritative (see
 `merge_chunks`). `journal/writer.py` decides when to compact, and `journal/compaction.py` decides what the chunks
@@ -33,10 +33,10 @@ class DiskFault(Enum):
 
 @dataclass(slots=True)
 class JournalChunk:
-    """The state of some jobs at a compaction.
+    """The state of some of a shard's jobs at the time when the journal was compacted.
 
     Attributes:
-        contents: The jobs. Packed jobs refer to the headers of their segment by number.
+        contents: The jobs. A job in compact byte form refers to its header by its number in the shard's header table.
         removed: The jobs that are no longer in the shard.
     """
 
@@ -46,7 +46,10 @@ class JournalChunk:
 
 @dataclass(slots=True)
 class CreateSegment:
-    """Create an empty segment for a shard. For a replica, `behind_ms` is how far the primary's clock is behind."""
+    """A journal operation: create an empty segment, which is the part of the journal that stores one shard.
+
+    For a replica, `behind_ms` is how far the primary's clock is behind the local clock.
+    """
 
     segment: int
     shard_id: ShardId
@@ -56,7 +59,7 @@ class CreateSegment:
 
 @dataclass(slots=True)
 class RenameSegment:
-    """Change the shard id under which a segment is stored."""
+    """A journal operation: change the id of the shard that is stored in `segment`."""
 
     segment: int
     shard_id: ShardId
@@ -64,7 +67,7 @@ class RenameSegment:
 
 @dataclass(slots=True)
 class AppendToSegment:
-    """Append the next entries of a shard to its segment."""
+    """A journal operation: append log entries to the shard that is stored in `segment`."""
 
     segment: int
     entries: list[Entry]
@@ -72,7 +75,7 @@ class AppendToSegment:
 
 @dataclass(slots=True)
 class CompactSegment:
-    """Store the state of everything that changed since the last compaction, and delete all earlier entries.
+    """A journal operation: replace the stored log entries of a shard with the state of the jobs that they changed.
 
     Attributes:
         last_index: The index of the last entry; -1 for a replica that is not in sync yet.
@@ -84,7 +87,7 @@ class CompactSegment:
         schedules: All schedules, occurrences and rate limiter states.
         dead: All dead letters, oldest first. The order matters because no entry records the eviction of the oldest.
         results: The results of the jobs that finished since the last compaction, or None if there are none.
-        forget_at_ms: When all of `results` has expired.
+        forget_at_ms: The time at which all results in `results` have expired.
     """
 
     segment: int
@@ -107,7 +110,7 @@ class CompactSegment:
 
 @dataclass(slots=True)
 class DeleteSegment:
-    """Delete a segment and its contents."""
+    """A journal operation: delete the shard that is stored in `segment`."""
 
     segment: int
 
@@ -117,9 +120,9 @@ class ClusterMetadata:
     """The state of the cluster that a node needs after a restart.
 
     Attributes:
-        nodes: The other members. The restarted node waits for them.
-        delayed: The id of the delayed shard, if known.
-        pauses: The known pauses.
+        nodes: The other members. After a restart, the node waits for these members to return.
+        delayed: The shard id of the delayed queue, if known.
+        pauses: The known pause rules.
     """
 
     nodes: list[NodeId]
@@ -132,7 +135,7 @@ JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | D
 
 @dataclass(slots=True)
 class StoredSegment:
-    """A segment as read from the journal: the state at the last compaction, and the entries after it.
+    """One shard as read from the journal: its state at the last compaction, and the log entries after that.
 
     Attributes:
         is_damaged: The journal was corrupt, and the segment has only the data that could still be read.
@@ -167,8 +170,8 @@ class JournalContents:
 def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:
     """Merge journal chunks, given newest first, into one chunk with the latest state of each job.
 
-    Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. If no job appears in more than
-    one chunk, the merge needs only a few steps per chunk and none per job.
+    Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. The merge is fastest if no job
+    appears in more than one chunk, because no chunk has to be filtered.
     """
     seen: set[JobId] = set()
     chunks: list[Chunk] = []
@@ -195,7 +198,10 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
 
 
 def consistent_subset(chunk: Chunk) -> Chunk:
-    """Return the self-consistent part of a damaged shard, without broadcasts and without jobs that lack a header."""
+    """Return the part of a shard that can safely be restored from a damaged journal.
+
+    The result omits broadcast jobs, their child jobs, and the jobs whose header was lost.
+    """
     header_count = len(chunk.headers)
     subset = Chunk(
         headers=chunk.headers,

@@ -13,7 +13,10 @@ from ..lazy_dataclass import dataclass
 from .ids import NodeId
 
 ShardName = Literal["own", "delayed"]
-"""The kind of a shard. The codec rejects other values, because members remember shard ids for a long time."""
+"""The kind of a shard: "own" for a node's local queue, or "delayed" for the cluster's delayed queue.
+
+The codec rejects any other value, because members keep shard ids in memory for a long time.
+"""
 
 
 class Incarnation(NamedTuple):
@@ -38,10 +41,11 @@ class MemberInfo:
 
     Attributes:
         endpoint: The address at which the member accepts connections.
-        heartbeat_endpoint: The address at which it publishes heartbeats; empty if no other node can join it.
-        is_advertised: The user configured the endpoints (for example, a proxy or a container's host), so a refused
-            connection does not prove that the process is gone.
-        secret_id: Identifies which of the cluster's secrets the member listens with; empty if it uses none.
+        heartbeat_endpoint: The address at which the member publishes heartbeats; empty if the member accepts no peers.
+        is_advertised: Whether the user configured the addresses, for example those of a proxy or of a container's host.
+            If so, a refused connection does not prove that the process is gone.
+        secret_id: Identifies the cluster secret that the member requires for incoming connections; empty if there is no
+            secret.
     """
 
     incarnation: Incarnation
@@ -82,11 +86,11 @@ class MemberUpdate:
     """A gossip statement about the state of one member, which may be the sender itself.
 
     Attributes:
-        refute_count: How often the member has refuted a suspicion. Only the member itself may increase the count, and a
-            higher count overrides only a suspicion, never a death.
+        refute_count: How often the member has refuted the suspicion that it is dead. Only the member itself may
+            increase the count. An update with a higher count overrides the state SUSPECT, but never DEAD.
         join_number: The member's position in the order of joining, from 1 (the oldest); 0 if it has not joined yet.
-        is_confirmed: For a dead member: its process ended while it was still reachable, so it cannot have done work
-            that its peers do not know of.
+        is_confirmed: For a dead member: whether its process is known to have ended while it was reachable. If so, the
+            member cannot have run jobs without its peers' knowledge.
     """
 
     member: MemberInfo
@@ -97,13 +101,15 @@ class MemberUpdate:
 
 
 class ShardId(NamedTuple):
-    """The identity of a shard under one primary. A shard is fenced as a whole, by this id.
+    """The identity of a shard under one particular primary.
+
+    The id changes with the primary, so it also serves as a fencing token for the whole shard.
 
     Attributes:
-        name: "own" for a member's own shard, or "delayed" for the shard whose primary is elected.
+        name: "own" for a member's local queue, or "delayed" for the cluster's delayed queue, whose primary is elected.
         primary: The member that appends to the shard's log.
-        term: For the delayed shard, increases with each new owner. For a member's own shard, increases each time the
-            member hands its shard off within one incarnation.
+        term: For the delayed queue, a number that increases with each elected primary. For a local queue, a number that
+            increases each time the member hands its shard off within one incarnation.
     """
 
     name: ShardName

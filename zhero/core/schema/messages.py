@@ -25,7 +25,9 @@ from .values import Header, Progress, Run, RunReport
 
 @dataclass(slots=True)
 class StartReplica:
-    """Ask a backup to create a replica. `SnapshotChunk` messages follow, then the entries after `last_index`.
+    """Ask a backup to create a replica of a shard.
+
+    The primary then sends `SnapshotChunk` messages, followed by the log entries after `last_index`.
 
     Attributes:
         at_ms: The current time on the primary's clock.
@@ -41,8 +43,9 @@ class SnapshotChunk:
     """One chunk of the snapshot that initializes a replica.
 
     Attributes:
-        last: The replica is in sync after this chunk.
-        more: Some results of finished jobs are still missing. They follow between the entries.
+        last: Whether the replica is in sync after this chunk.
+        more: Whether some results of finished jobs are still missing. The primary sends them later, between log
+            entries.
     """
 
     shard_id: ShardId
@@ -61,12 +64,14 @@ class AppendEntries:
 
 
 NO_REPLICA = -1
-"""The `ReplicaAck.last_index` of a member that no longer has a replica of the shard."""
+"""The value of `ReplicaAck.last_index` with which a member reports that it has no replica of the shard."""
 
 
 @dataclass(slots=True)
 class ReplicaAck:
-    """A backup's acknowledgement that its replica has all entries up to `last_index`, or `NO_REPLICA`.
+    """A backup's acknowledgement that its replica has all log entries up to `last_index`.
+
+    If the backup no longer has the replica, `last_index` is `NO_REPLICA`.
 
     Attributes:
         is_leaving: The backup is shutting down.
@@ -79,11 +84,11 @@ class ReplicaAck:
 
 @dataclass(slots=True)
 class BackupList:
-    """The members that have an in-sync replica of the shard. If the primary dies, they agree on who takes over.
+    """The members that have an in-sync replica of a shard. If the primary dies, these members elect its successor.
 
     Attributes:
-        is_spare: The receiver may leave without waiting, because there are enough other replicas or no member could
-            replace it.
+        is_spare: Whether the receiver may shut down without waiting for a replacement backup. This is the case if there
+            are enough other replicas, or if no member could replace the receiver.
     """
 
     shard_id: ShardId
@@ -100,7 +105,9 @@ class DropReplica:
 
 @dataclass(slots=True)
 class ReplicaPosition:
-    """The position of the sender's replica, which backups compare after the primary has died.
+    """How far the sender's replica of a shard reaches in the log.
+
+    After the primary has died, the backups compare these positions to choose which backup takes over.
 
     Attributes:
         next_index: The index of the first entry that the replica lacks; 0 if the sender has no replica.
@@ -117,7 +124,7 @@ class ReplicaPosition:
 
 @dataclass(slots=True)
 class AssignmentBatch:
-    """The compact form of runs that differ only in job id and arguments. `Run` describes the fields."""
+    """A compact form of several `Run` objects that differ only in job id and arguments. `Run` describes the fields."""
 
     jobs: list[tuple[JobId, bytes]]
     header: Header
@@ -143,8 +150,8 @@ class AssignJobs:
 
     Attributes:
         more: The primary has more ready jobs.
-        after_index: The worker starts the jobs only once it can acknowledge this entry of the shard; 0 means
-            immediately.
+        after_index: The worker, which is also a backup, starts the jobs only after it has stored the log entry with
+            this index. 0 means that the worker starts the jobs immediately.
     """
 
     shard_id: ShardId
@@ -154,7 +161,7 @@ class AssignJobs:
 
     @property
     def runs(self) -> list[Run]:
-        """The assigned runs, in the order in which to start them."""
+        """The assigned jobs as `Run` objects, in the order in which the worker must start them."""
         runs: list[Run] = []
         for batch in self.batches:
             runs += batch.runs()
@@ -176,10 +183,13 @@ class RunsStarted:
 
 @dataclass(slots=True)
 class RunsFinished:
-    """A worker's reports of finished runs. The worker keeps them until it receives `ReportsAcked`.
+    """The results of finished jobs, sent by a worker to the primary.
+
+    The worker keeps the results until it receives `ReportsAcked`.
 
     Attributes:
-        window: How many jobs this primary may assign to the worker at once; None means the worker's slot count.
+        window: How many jobs the primary may have assigned to the worker at one time; None means the worker's slot
+            count.
     """
 
     shard_id: ShardId
@@ -202,7 +212,7 @@ class ReturnJobs:
 
 @dataclass(slots=True)
 class ReportsAcked:
-    """Reply to `RunsFinished`: the primary and its backups have recorded the reports of these jobs."""
+    """Reply to `RunsFinished`: the primary and its backups have recorded the results of these jobs."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -218,7 +228,7 @@ class RecallJobs:
 
 @dataclass(slots=True)
 class RunsObsolete:
-    """Notify a worker that these runs no longer count, because their jobs were reassigned or have finished."""
+    """Notify a worker that its results for these jobs will be ignored, because the jobs were reassigned or finished."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -234,9 +244,9 @@ class CannotStop:
 
 @dataclass(slots=True)
 class WindowUpdate:
-    """A worker's offer of capacity: the receiver may assign up to `window` jobs at once, from either of its shards.
+    """A worker's offer of capacity to a primary: the primary may have up to `window` jobs assigned to the worker.
 
-    A `window` of None means the worker's slot count.
+    The number covers all shards of that primary together. None means the worker's slot count.
     """
 
     window: int | None
@@ -244,17 +254,17 @@ class WindowUpdate:
 
 @dataclass(slots=True)
 class NoWork:
-    """Notify a worker that this primary has no jobs for it, so that it can offer its capacity to another primary."""
+    """Notify a worker that this primary has no jobs for it. The worker can then offer its slots to another primary."""
 
 
 @dataclass(slots=True)
 class WorkAvailable:
-    """Notify a worker that this primary has ready jobs and has found no free capacity for them."""
+    """Notify a worker that this primary has ready jobs, but knows no worker with a free slot."""
 
 
 @dataclass(slots=True)
 class CheckAssignments:
-    """Ask a worker whether it still has these jobs. The primary sends this after a long time without a report."""
+    """Ask a worker whether it still has these jobs. The primary sends this if no result has arrived for a long time."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -273,13 +283,13 @@ class AssignmentsMissing:
 
 @dataclass(slots=True)
 class QueryAssignments:
-    """A recovery query: ask a member which jobs of the shard it holds, and whether the shard has a new primary.
+    """Ask a member which jobs of a shard are assigned to it, and whether the shard has a new primary.
 
-    It is sent when the shard's primary has died, has come back, or has a blocked event loop.
+    This message is called the *recovery query*. It is sent when the shard's primary has died, has come back, or has a
+    blocked event loop. The sender is either the old primary, or the backup that intends to take over.
 
     Attributes:
-        next_index: The index of the first entry that the sender lacks. The sender is the old primary, or the backup
-            that intends to take over. Backups of earlier versions send 0.
+        next_index: The index of the first log entry that the sender lacks. Backups of earlier releases send 0.
     """
 
     ref: int
@@ -289,7 +299,7 @@ class QueryAssignments:
 
 @dataclass(slots=True)
 class ActiveAssignment:
-    """A job that a worker holds for another primary. `report` is set if the run has already finished."""
+    """A job that another node has assigned to a worker. `report` is the result if the job has already finished."""
 
     run: Run
     started: bool
@@ -298,16 +308,17 @@ class ActiveAssignment:
 
 @dataclass(slots=True)
 class ActiveAssignments:
-    """Reply to `QueryAssignments`: the jobs of the shard that the sender holds.
+    """Reply to `QueryAssignments`: the jobs of the queried shard that are assigned to the sender.
 
     Attributes:
         into: The shard that has taken over the queried shard, if any.
         more: Another part of the reply follows.
-        has_replica: The sender has the state of `into`. If `into` is another shard, then its primary is gone too and
-            the sender has a replica, or the sender is that primary, has come back and does not know yet whether it
-            keeps the shard. If `into` is the queried shard and its old primary asked, then that primary has lost the
-            end of its log and gets it from the sender's replica. If another member asked, then the sender is the
-            primary and has at least as many entries.
+        has_replica: Whether the sender has a copy of the shard `into`. The exact meaning depends on the case. (1)
+            `into` is not the queried shard. Then either its primary is gone too and the sender has a replica, or the
+            sender is its primary, has come back, and does not know yet whether it keeps that shard. (2) `into` is the
+            queried shard, and its old primary sent the query. Then that primary has lost the end of its log, and will
+            receive the sender's replica. (3) `into` is the queried shard, and another member sent the query. Then the
+            sender is the primary, and has at least as many log entries as that member.
     """
 
     ref: int
@@ -321,7 +332,7 @@ class ActiveAssignments:
 class ShardMoved:
     """An announcement that the jobs and assignments of `shard_id` now belong to the shard `into`.
 
-    If the two ids are equal, the member that sent a recovery query does not take over, and the primary continues.
+    If the two ids are equal, a takeover of the shard was cancelled, and the existing primary continues.
 
     Attributes:
         more: The assignments have moved, but some of the other state has not arrived yet.
@@ -339,10 +350,10 @@ class HandoffChunk:
     Attributes:
         last: This chunk completes the shard.
         at_ms: The current time on the sender's clock.
-        last_index: The last entry of the sender's replica, when the shard goes back to a primary that lost the end of
-            its log.
-        replica_index: If not 0, the chunk is empty: the receiver's replica is the complete shard once it has this
-            entry.
+        last_index: The index of the last log entry in the sender's replica. It is set only when a backup sends its
+            replica back to a primary that lost the end of its log.
+        replica_index: If not 0, the chunk is empty, and the receiver must use its own replica of the shard instead.
+            That replica is complete once it has the log entry with this index.
     """
 
     shard_id: ShardId
@@ -355,7 +366,7 @@ class HandoffChunk:
 
 @dataclass(slots=True)
 class HandoffAccepted:
-    """Reply to a handoff: the successor has merged the shard into `into` and has replicated all of it."""
+    """Reply to a shard handoff: the receiving node has merged the shard into `into`, and has replicated the result."""
 
     shard_id: ShardId
     into: ShardId
@@ -363,7 +374,9 @@ class HandoffAccepted:
 
 @dataclass(slots=True)
 class HandoffRefused:
-    """Reply to a handoff: the receiver cannot take the shard, because it has left or is not the owner.
+    """Reply to a shard handoff: the receiving node cannot take the shard.
+
+    Either that node has left the cluster, or it is not the owner of the delayed queue.
 
     Attributes:
         lacks_replica: The receiver could take the shard, but lacks the replica that the handoff refers to.
@@ -375,7 +388,7 @@ class HandoffRefused:
 
 @dataclass(slots=True)
 class OwnerAnnouncement:
-    """An announcement that `shard_id` is now the delayed shard, so that its primary is the owner."""
+    """An announcement that the delayed queue is now in the shard `shard_id`, whose primary is the elected leader."""
 
     shard_id: ShardId
 
@@ -385,7 +398,7 @@ class OwnerAnnouncement:
 
 @dataclass(slots=True)
 class Rejected:
-    """The only reply to a frame from another cluster or from an incompatible version."""
+    """The reply to a frame from another cluster or from an incompatible version. The frame is otherwise ignored."""
 
     reason: str
 

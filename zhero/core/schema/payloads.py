@@ -1,4 +1,4 @@
-"""The data that a caller attaches to a job: encoded arguments and carried headers, and their sizes."""
+"""The data that a caller attaches to a job (encoded arguments and name-value headers), and functions for its size."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
 
 
 def carried_size(carried: CarriedHeaders) -> int:
-    """Return the total size of the names and values of the carried headers, in bytes."""
+    """Return the total size in bytes of a job's name-value headers, such as a trace context."""
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])

@@ -52,11 +52,13 @@ class Enqueue:
         keyed: The ids are custom ids. They are remembered after the jobs finish, so a repeated id creates no new job.
         key: The custom id of a single job, as the caller wrote it.
         function: The function that the caller means, if several share the task name; empty means any.
-        typed: Arguments typed on a command line, as text by name. The receiving node parses them with the task's
-            annotations. If this is not None, the other arguments came from JSON, and their strings are parsed too.
-        replaces: For `SCHEDULE_TASK`: this job becomes the only one with its `key`, and the previous one is cancelled.
-        follows: With `replaces`: replace only if this job, which makes the call, still holds the `key`.
-        carried: Name-value pairs that travel with each job.
+        typed: Arguments that were entered on a command line, as text, by parameter name. The receiving node parses the
+            text with the task's annotations. If this field is not None, the arguments in `jobs` came from JSON, and
+            their strings are parsed too.
+        replaces: Only for `SCHEDULE_TASK`: whether this job replaces and cancels the existing job with the same `key`.
+        follows: The id of the job that makes this call. If set, `replaces` applies only while that job still has the
+            `key`.
+        carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: For `WORKFLOW_TASK`: the steps of the workflow that the single job represents.
         result_step: The number of the step whose result is the workflow's result; 0 means the last step.
@@ -140,7 +142,7 @@ class PauseJobs:
 
     Attributes:
         where: Encoded arguments. Only jobs with these values are affected.
-        for_ms: The duration of the pause; 0 means until it is lifted.
+        for_ms: How long the jobs stay paused; 0 means until they are resumed.
         is_lifted: Resume the jobs instead of pausing them.
         typed: See `Enqueue.typed`.
     """
@@ -195,7 +197,7 @@ class CountJobs:
 
 @dataclass(slots=True)
 class GetStats:
-    """Get the counters of the work done since the members started.
+    """Get the job counters (enqueued, succeeded and so on) that the members have accumulated since they started.
 
     Attributes:
         per_member: Also return the counters of each member separately.
@@ -209,12 +211,12 @@ class GetStats:
 
 @dataclass(slots=True)
 class GetStatus:
-    """Get the status of the cluster: its members, the owner, the schedules and the queue lengths."""
+    """Get the status of the cluster: its members, its elected leader, its schedules and its queue lengths."""
 
 
 @dataclass(slots=True)
 class Leave:
-    """Shut the node down gracefully. The answer, a `LeaveResult`, is due within `within_ms`."""
+    """Shut the node down gracefully. The node must answer with a `LeaveResult` within `within_ms`."""
 
     within_ms: int
 
@@ -253,9 +255,9 @@ class Refusal(Enum):
     LEAVING = "leaving"
     DISK_FULL = "disk_full"
     NOT_PRIMARY = "not_home"
-    """Used between members: another member answers this call, or will be able to shortly."""
+    """Sent only between members: the call must go to another member, now or after a short wait."""
     NOT_ACCEPTED = "not_accepted"
-    """The job was not replicated in time. It is still stored, and may run."""
+    """The job was not replicated in time. The node still stores the job, and the job may run."""
     NO_MAJORITY = "no_majority"
 
 
@@ -280,7 +282,7 @@ class Accepted:
 
 @dataclass(slots=True)
 class ActionResult:
-    """The answer to a call that changes a job, a schedule or a pause.
+    """The answer to a call that changes a job, a schedule or a pause rule.
 
     Attributes:
         done: The call had its effect.
@@ -340,7 +342,7 @@ class MemberStats:
         durations: A histogram of run durations for each task; see `DURATION_BUCKETS_MS`.
         backlog: For each task, the numbers of ready, paused and limited jobs, and the age of the oldest ready job in
             ms. None if unknown.
-        waits: A histogram like `durations`, of the time from a job's due time to its assignment.
+        waits: For each task, a histogram of how long jobs waited between their due time and their assignment.
     """
 
     member: MemberInfo
@@ -369,8 +371,8 @@ class Stats:
         tasks: The counters of each task.
         dropped: The number of rejected connections and dropped frames, by reason.
         members: The statistics of each member, if requested.
-        minutes: If requested, pairs of succeeded and failed counts per minute, flattened, with the current minute
-            first.
+        minutes: If requested, a flat list with two numbers per minute: the succeeded jobs and the failed jobs. The
+            current minute comes first.
     """
 
     totals: dict[str, int]
@@ -407,7 +409,7 @@ class MemberStatus:
 
     Attributes:
         slots: How many jobs the member can run at once.
-        busy: How many jobs it holds now.
+        busy: How many jobs are currently assigned to the member.
         join_number: Its position in the order of joining.
         lagging: The member is alive, but its event loop is blocked.
         silent_ms: The time since the last message from it.
@@ -435,9 +437,9 @@ class ClusterStatus:
     """The answer to `GetStatus`: a snapshot of the cluster.
 
     Attributes:
-        missing: The tasks that have waiting jobs, but that no member has.
+        missing: The tasks that have waiting jobs but are not defined on any member.
         mixed: The tasks that members define differently.
-        pauses: The active pauses.
+        pauses: The active pause rules.
         waits_ms: How long the oldest ready job has been waiting; 0 if no job is waiting.
         limited: An upper bound of the number of jobs that each limit blocks, by limit name.
     """
@@ -457,7 +459,10 @@ class ClusterStatus:
 
 @dataclass(slots=True)
 class LeaveResult:
-    """The answer to `Leave`: the node has drained or reached its deadline. `lost` counts the jobs that will not run."""
+    """The answer to `Leave`, sent when the graceful shutdown has finished or has reached its deadline.
+
+    `lost` is the number of jobs that will never run.
+    """
 
     lost: int
 
@@ -469,14 +474,14 @@ Answer = Refused | Accepted | ActionResult | JobResult | JobList | JobCounts | S
 
 @dataclass(slots=True)
 class ClientRequest:
-    """A call from a client. The response repeats `ref`."""
+    """A call that a client sends to a node. `ref` is the request id, which the response repeats."""
 
     ref: int
     call: Call
 
 
 NOTIFICATION_REF = 0
-"""The `ref` of a response that answers no request. Clients never use this value for a request."""
+"""The request id (`ref`) that marks a response as an unrequested notification. Clients never use it in a request."""
 
 
 @dataclass(slots=True)
@@ -493,7 +498,7 @@ class ClientResponse:
 
 @dataclass(slots=True)
 class AbandonRequest:
-    """A notice that the caller no longer waits for the answer to `ref`. The requested work continues."""
+    """A notice that the caller no longer waits for the answer to request `ref`. The requested work continues."""
 
     ref: int
 
@@ -519,7 +524,10 @@ class Welcome:
 
 @dataclass(slots=True)
 class PeerRequest:
-    """A call that a member forwards to one or all of its peers. Each `PeerResponse` repeats `ref`."""
+    """A call that a member forwards to one or all of its peers.
+
+    `ref` is the request id, which each response repeats.
+    """
 
     ref: int
     call: Call

@@ -21,5 +21,5 @@ def earliest(*timestamps: int | None) -> int | None:
 
 
 def time_until(now_ms: int, at_ms: int) -> int:
-    """Return the time left until a deadline made by `deadline_after`, without its extra millisecond."""
+    """Return the time left until the deadline `at_ms`, minus the extra millisecond that `deadline_after` adds."""
     return max(0, at_ms - now_ms - 1)

@@ -21,7 +21,10 @@ from .workflows import StepSpec
 Scope = Literal["any", "all"]
 
 WorkKey = tuple[str, str]
-"""A task name and the definition that its jobs were enqueued for (see `definitions.py`); "" means any definition."""
+"""A pair of a task name and a task definition, which determines the workers that can run a job.
+
+The definition identifies a version of the task's code (see `definitions.py`). An empty definition matches any version.
+"""
 
 
 SortKey = tuple[int, JobId]
@@ -36,7 +39,7 @@ class Header:
         task: The name of the task.
         scope: "any" if one member runs the job; "all" if every member does (a broadcast).
         priority: From -100 to 100. Jobs with a higher priority are assigned first.
-        announce: Whether to log the start and the finish. Errors are always logged.
+        announce: Whether to log when the job starts and finishes. Errors are always logged.
         result_ttl_ms: How long the outcome stays available after the job has finished.
         backups: How many replicas must exist before the job is accepted; None means the node's default.
         once: The job runs at most once: a run that may have started is never repeated.
@@ -44,11 +47,13 @@ class Header:
         key: The job's custom id; empty if it has none, or if the id is longer than `KEY_MAX_LENGTH`. A job with a key
             has its own header.
         function: The function that the job was enqueued for, if several share the task name; empty means any.
-        carried: Name-value pairs that travel with the job. They differ between calls, so only the jobs of one call
-            share such a header.
-        limits: The limits that apply to the job. They are enforced only in the delayed shard.
+        carried: Name-value pairs that are stored with the job, such as a trace context. They differ between enqueue
+            calls, so only the jobs of one call share a header that has such pairs.
+        limits: The concurrency limits and rate limits of the job. They are enforced only in the shard of the delayed
+            queue.
         unique: The deduplication key, or None. A job with such a key has its own header.
-        step: The job's role in a workflow, or None. Only the elements of one step share such a header.
+        step: The job's role in a workflow, or None. A header with a step is shared only by the jobs into which that
+            step splits a list.
         definition: The code that enqueued the job, as `Definition.text`; empty if zhero 0.2.0 or earlier stored it.
     """
 
@@ -75,7 +80,7 @@ class Header:
 
     @property
     def carried_bytes(self) -> int:
-        """The size of the carried headers, which counts towards the size of each job."""
+        """The size of the name-value pairs in `carried`. This size counts towards the size of each job."""
         return carried_size(self.carried) if self.carried else 0
 
     @property
@@ -96,12 +101,12 @@ class TaskSpec:
         run_on_start: The first occurrence is due immediately, not after one interval.
         reenqueue_on_error: The schedule continues after an occurrence fails.
         sensitive: The names of the parameters whose values are redacted.
-        version: If members define the task differently, the definition with the highest version wins.
+        version: If members define the task differently, the definition with the highest version is used.
         function: The module and name of the task's function; empty if unknown. Two programs may use one task name.
         cron: A cron expression with its time zone, such as `0 9 * * mon-fri Europe/Berlin`, or empty. Only the
             `calendar` function that is passed to the engine interprets it.
         jitter_ms: The maximum delay added to each cron occurrence. The actual delay is derived from a hash.
-        max_late_ms: An occurrence that is later than this is skipped; 0 means that none is skipped.
+        max_late_ms: A scheduled run is skipped if it would start later than this; 0 means that no run is skipped.
         limits: The concurrency limits and rate limits of the task's jobs.
         unique: The deduplication rule, or None.
         definition: The code and parameters, as `Definition.text`; empty on members of zhero 0.2.0 or earlier.
@@ -134,7 +139,7 @@ class TaskSpec:
         return self.frequency_ms > 0 or self.cron != ""
 
     def header(self) -> Header:
-        """Return the header for jobs of this task that override no option."""
+        """Return the `Header` for jobs of this task that use the task's default options."""
         # A scheduled run has no arguments, so every version of the program can run it.
         program = parse_definition(self.definition)._replace(version=0, has_signature=False)
         return Header(
@@ -185,7 +190,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A rule that stops jobs of a task from starting. The jobs are still accepted.
+    """A rule that stops jobs of a task from starting. New jobs can still be enqueued.
 
     Attributes:
         where: Encoded arguments. Only jobs with these values are paused; `NO_PARAMS` matches every job.
@@ -202,11 +207,14 @@ class Pause:
 
 
 SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
-"""The outcome of a run that returns None. All such runs share this instance, to avoid an allocation."""
+"""The outcome of a job that returned None. All such jobs share this instance, which avoids an allocation."""
 
 
 class Disposition(Enum):
-    """The worker's decision on what happens to a job after a run. The primary can apply it without the task's code."""
+    """What happens to a job after an attempt, such as a retry.
+
+    The worker makes this decision, so the primary does not need the task's code.
+    """
 
     DONE = "done"
     RETRY = "retry"
@@ -239,11 +247,11 @@ class Run:
 
 @dataclass(slots=True)
 class RunReport:
-    """The executor's report of a finished run.
+    """The result of one attempt at a job, as the executor reports it.
 
     Attributes:
         delay_ms: For RETRY and SNOOZE, how long to wait before the next run.
-        pauses_limits: For SNOOZE, all jobs that share this job's limits wait for `delay_ms` as well.
+        pauses_limits: For SNOOZE, whether all jobs that share a limit with this job must also wait for `delay_ms`.
     """
 
     job: JobId
@@ -255,9 +263,10 @@ class RunReport:
 
 
 def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
-    """Return the report of a run that was cut short because its node is stopping.
+    """Return the report for a job that was interrupted because its node is stopping.
 
-    The job is requeued without using a retry. An at-most-once job that has started cannot run again, and is lost.
+    The job is requeued without using up a retry. The exception is an at-most-once job that has started: it cannot run
+    again, so it is reported as lost.
     """
     if has_started and run.header.once:
         return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST))
@@ -337,7 +346,8 @@ class JobInfo:
         key: The job's custom id; empty if it has none.
         ended_at_ms: For a dead letter, when its last run finished.
         progress: The progress of the current run, or None if it has reported none.
-        waits_for: For a waiting step, the task names of its dependencies. For a workflow, those of its active steps.
+        waits_for: For a waiting workflow step, the task names of its dependencies. For a workflow, the task names of
+            its active steps.
         carried: The headers that the job was enqueued with.
     """
 

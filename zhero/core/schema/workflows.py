@@ -12,7 +12,10 @@ Each workflow is one delayed job of this task. The job finishes when none of the
 """
 
 FAR_FUTURE_MS = 1 << 47
-"""The delay that parks a step indefinitely, while it waits for other steps or holds its result for them."""
+"""A practically infinite delay. It keeps a workflow step from running while the step waits for other steps.
+
+A step that has succeeded also gets this delay, so that it stays in the shard with its result.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +38,8 @@ class StepSpec:
     """The role of a job in its workflow.
 
     Attributes:
-        flow: The job that represents the whole workflow. That job is step 0, and its input is the workflow's result.
+        flow: The id of the job that represents the whole workflow. That job is step 0, and receives the workflow's
+            result.
         number: The position of the step. A step can depend only on steps with lower numbers.
         needs: The steps that must finish before this one starts.
         inputs: The arguments that receive the results of those steps.
