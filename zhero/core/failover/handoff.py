@@ -1,17 +1,18 @@
 """Handoff: a live primary (the source) moves its shard to another member (the successor).
 
-A handoff happens when a node leaves, or when two nodes meet again after a network partition. The source freezes the
-shard and sends it in chunks; a successor that already has a complete replica needs no chunks. The successor merges the
-whole shard or nothing (see `reconcile.py`), and broadcasts where the shard has moved. The source keeps the shard and
-its replicas until the successor confirms that the merge is replicated. So if either node dies, the other has all jobs.
+A handoff happens when a node leaves, or when two nodes meet again after a network partition. The source stops changing
+the shard (it *freezes* the shard) and sends it in chunks. A successor that already has a complete replica needs no
+chunks. The successor merges the whole shard or nothing (see `reconcile.py`), and broadcasts where the shard has moved.
+The source keeps the shard and its replicas until the successor confirms that the merge is replicated. So if either node
+dies, the other node still has all jobs.
 
-If a large delayed shard goes to a node that has none, that node builds it separately, one chunk per loop iteration. It
-starts serving the shard only when it is complete, and can discard it until then.
+If a large delayed queue moves to a node that is not its owner yet, that node builds the shard separately, one chunk per
+loop iteration. The node starts serving the shard only when the shard is complete, and can discard it until then.
 
-During a partition, two nodes can both import the shard of a third: a *duplicate import*. Each import is announced to
-all members, including those that arrive later, so at least one of the two notices. The lower incarnation then hands off
-its whole shard to the other and starts a new one. The merge compares job by job, so the origin of each job does not
-need to be tracked.
+During a partition, two nodes can both import the shard of a third node: a *duplicate import*. Each import is announced
+to all members, including members that join later, so at least one of the two nodes notices the duplicate. The node with
+the lower incarnation then hands off its whole shard to the other node and starts an empty shard. The merge compares job
+by job, so the origin of each job does not need to be tracked.
 
 A node has at most two outgoing handoffs, and remembers at most `DUPLICATES_MAX_COUNT` duplicate imports.
 """
@@ -44,14 +45,17 @@ from .takeover import Takeover
 
 DUPLICATES_MAX_COUNT = 1_000
 WORKER_WAIT_MS = 1_000
-"""Time to wait for an unknown worker to become a member, if an incoming shard has jobs assigned to it."""
+"""How long a shard handoff waits if the shard has jobs that are assigned to a worker which is not a member yet."""
 ANNOUNCED_MAX_COUNT = 100
-"""Number of recent imports that are announced to a new member."""
+"""Maximum number of recently imported shards about which this node informs a new member."""
 
 
 @dataclass(slots=True)
 class _OutgoingHandoff:
-    """A shard that this node is handing off. `on_done` receives the successor's shard id, or None on failure."""
+    """A shard that this node is handing off to `successor`.
+
+    `on_done` is called with the id of the shard that has received the jobs, or with None if the handoff failed.
+    """
 
     log: ShardLog
     successor: Incarnation
@@ -60,10 +64,11 @@ class _OutgoingHandoff:
 
 @dataclass(slots=True)
 class _DuplicateImport:
-    """A shard that was imported both into the local shard and into `other_shard`.
+    """A record that one shard was imported twice: into this node's own shard, and into `other_shard`.
 
     Attributes:
-        last_offered_to: The shard to which a handoff was already attempted, so that it is not attempted again.
+        last_offered_to: The shard to which this node has already tried to hand off its own shard. The attempt is not
+            repeated.
     """
 
     other_shard: ShardId
@@ -78,7 +83,7 @@ class _IncomingHandoff:
         chunks: The chunks received so far.
         replica: A complete local replica that is used instead of chunks.
         clock_offset_ms: Local clock minus the source's clock.
-        log: The new delayed shard, if it is being built gradually.
+        log: If the incoming shard is a large delayed queue, the new local shard that is being built from it.
         remaining_chunks: The chunks that are not yet merged into `log`.
         next_at_ms: When to merge the next chunk into `log`.
     """
@@ -91,7 +96,7 @@ class _IncomingHandoff:
     next_at_ms: int = 0
 
     def __iter__(self) -> Iterator[Chunk]:
-        """Yield the shard as chunks, with timestamps on the local clock."""
+        """Yield the contents of the incoming shard as chunks, with timestamps converted to the local clock."""
         if self.replica is None:
             return iter(self.chunks)
         return (
@@ -100,29 +105,30 @@ class _IncomingHandoff:
         )
 
     def __len__(self) -> int:
-        """Return the number of unfinished jobs."""
+        """Return the number of unfinished jobs in the incoming shard."""
         return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica)
 
     def records(self) -> Iterator[JobRecord]:
-        """Yield the job records. Jobs that are still stored in packed form have none."""
+        """Yield the `JobRecord` objects of the incoming shard. Waiting jobs in compact byte form are not included."""
         if self.replica is not None:
             return iter(self.replica.records.values())
         return (record for chunk in self.chunks for record in chunk.records)
 
     def contains_job(self, job: JobId) -> bool:
-        """Return whether the shard has the job or a record that it finished."""
+        """Return whether the incoming shard contains the job, or the job's result."""
         if self.replica is not None:
             return job in self.replica or job in self.replica.results
         return any(chunk.mentions(job) for chunk in self.chunks)
 
 
 class Handoffs:
-    """Hands off local shards, and accepts the shards of other primaries.
+    """Hands off this node's shards to other members, and accepts the shards that other primaries hand off.
 
     Args:
         choose_target: Returns the local shard into which an incoming shard is merged, or None to refuse it.
-        prepare_shard: Creates a delayed shard with the given term, without making this node the owner.
-        before_freeze: Called with each shard just before it is frozen for a handoff.
+        prepare_shard: Creates an empty shard for the delayed queue with the given term, without making this node its
+            owner.
+        before_freeze: Called with a shard just before this node stops changing the shard in order to hand it off.
         on_handed_off: Called with each shard that a successor has accepted.
         on_failed: Called with each shard whose handoff failed and that this node serves again.
     """
@@ -163,7 +169,7 @@ class Handoffs:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no handoff is in progress and no duplicate import is unresolved."""
+        """Whether no handoff is in progress, and no shard is known to have been imported by two nodes."""
         return not (self._outgoing or self._incoming or self._complete or self._duplicates)
 
     @property
@@ -180,7 +186,9 @@ class Handoffs:
         return self._incoming.keys()
 
     def contains_job(self, job: JobId) -> bool:
-        """Return whether the job is in a shard that is moving, so that a caller should ask about it again later."""
+        """Return whether the job is in a shard that is moving between nodes. If so, a request for the job must be
+        retried.
+        """
         incoming = self._incoming.values()
         frozen = (log.shard for log in self._shards if log.is_frozen)
         return (
@@ -194,7 +202,10 @@ class Handoffs:
     def hand_off(
         self, log: ShardLog, successor: Incarnation, on_done: Callable[[ShardId | None, int], None], now_ms: int
     ) -> None:
-        """Freeze a shard and send it to the successor. See `_OutgoingHandoff` for `on_done`."""
+        """Stop changing a local shard, and send the shard to `successor`.
+
+        `on_done` is called with the id of the shard that has received the jobs, or with None if the handoff failed.
+        """
         self._takeover.finish_imports(now_ms)
         self._before_freeze(log, now_ms)
         log.is_frozen = True
@@ -247,7 +258,10 @@ class Handoffs:
             self._on_failed(handoff.log, now_ms)
 
     def rename_if_moved(self, log: ShardLog) -> None:
-        """Give a shard a new id if other members may believe that it was merged into a shard that is now gone."""
+        """Give a local shard a new id if other members believe that the shard has moved elsewhere.
+
+        This happens if the node that took the shard over is gone, so that this node continues to serve the shard.
+        """
         old_id = log.id
         into = self._assignments.moves.resolve(old_id)
         if into == old_id:
@@ -265,7 +279,7 @@ class Handoffs:
         if message.shard_id.primary.node != sender.node:
             return
         if not is_valid_chunk(message.chunk):
-            raise ValueError("the handoff chunk is invalid")
+            raise ValueError("the peer handed off a shard chunk with invalid contents")
         # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
         clock_offset_ms = now_ms - message.at_ms
         heartbeat_offset_ms = self._member_list.clock_offset_ms(sender)
@@ -286,12 +300,14 @@ class Handoffs:
             self._complete.append((sender, message.shard_id, now_ms))
 
     def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
-        """Accept or refuse the handoffs that have arrived completely, and resolve duplicate imports.
+        """Accept or refuse each incoming handoff whose chunks have all arrived.
 
-        A handoff waits while its target shard is frozen. A node that is leaving refuses all handoffs.
+        A handoff waits while the local shard that would receive it may not be changed. A node that is leaving refuses
+        all handoffs. This method also resolves the case that two nodes have imported the same shard.
 
         Args:
-            may_wait: Whether a handoff may also wait for unknown workers, or be built over several loop iterations.
+            may_wait: Whether a handoff may also wait for its jobs' workers to become members, or be merged over several
+                loop iterations.
         """
         complete, self._complete, self._check_at_ms = self._complete, [], None
         for sender, shard_id, since_ms in complete:
@@ -317,7 +333,10 @@ class Handoffs:
         self._resolve_duplicates(now_ms)
 
     def _has_unknown_worker(self, shard_id: ShardId) -> bool:
-        """Return whether a job is assigned to a worker that is not a member yet, as happens just after a partition."""
+        """Return whether the incoming shard has a job that is assigned to a worker which is not a member yet.
+
+        This happens just after a network partition has ended.
+        """
         incoming = self._incoming.get(shard_id)
         if incoming is None or incoming.log is not None:
             return False
@@ -327,7 +346,10 @@ class Handoffs:
         )
 
     def _build_next_chunk(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> bool:
-        """Merge the next chunk of a large delayed shard. Return whether this gradual build is still in progress."""
+        """Merge the next chunk of a large delayed queue that is being handed off to this node.
+
+        Return True if the merge continues in a later loop iteration, and False if the handoff can be decided now.
+        """
         incoming = self._incoming.get(shard_id)
         becomes_owner = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._member_list
         if incoming is None or self.is_closed or not becomes_owner:
@@ -345,14 +367,15 @@ class Handoffs:
         return True
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which a waiting handoff needs attention again, or None."""
+        """Return the time at which `process_pending` must run again for an incoming handoff, or None."""
         return self._check_at_ms
 
     def _must_break_cycle(self, log: ShardLog, sender: Incarnation) -> bool:
-        """Return whether to refuse a handoff because the sources may be waiting for one another in a cycle.
+        """Return whether to refuse a handoff in order to prevent a deadlock.
 
-        A cycle of two nodes is visible to both. In a longer cycle of leaving nodes, each sees only its two neighbours.
-        But every cycle has a node that receives from a lower incarnation, and that node refuses.
+        Nodes that hand off their shards to each other in a cycle would wait for ever. Both nodes of a two-node cycle
+        can see the cycle. In a longer cycle of leaving nodes, each node sees only its two neighbours. But every cycle
+        contains a node that receives from a lower incarnation, so that node refuses.
         """
         handoff = self._outgoing.get(log.id)
         if handoff is None or self._member_list.local.incarnation <= sender:
@@ -388,7 +411,10 @@ class Handoffs:
     def _merge(
         self, target: ShardLog, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
     ) -> bool:
-        """Merge chunks into the target, and return whether that succeeded. If not, the source keeps its whole shard."""
+        """Merge the chunks of an incoming shard into `target`, and return whether that succeeded.
+
+        If the merge fails, the handoff is refused, and the sender keeps its whole shard.
+        """
         try:
             for chunk in chunks:
                 merge(target, chunk, shard_id, now_ms)
@@ -406,10 +432,10 @@ class Handoffs:
     # --- duplicate imports --------------------------------------------------------------------------------------------
 
     def announce_imports(self, to: Incarnation) -> None:
-        """Announce to a new member which shards this node has imported, and where its own earlier shards went.
+        """Inform a new member which shards this node has imported, and where this node's earlier shards have moved.
 
-        The member may come from the other side of a partition or from a restart. It may also still follow an owner
-        whose delayed shard was merged into this node's.
+        The member may not know this if it has restarted or was on the other side of a network partition. The member may
+        also still follow a former owner of the delayed queue, whose shard was merged into this node's shard.
         """
         own, latest = self._shards.own, self._assignments.moves.resolve
         moved_shards = [moved_id for moved_id in self._assignments.moves.destinations if moved_id.name == "own"]
@@ -432,9 +458,10 @@ class Handoffs:
             self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
 
     def detect_duplicate(self, sender: Incarnation, message: ShardMoved) -> bool:
-        """Return whether a shard that moved elsewhere was also imported here, and if so start to resolve that.
+        """Return whether `message` reports that another node has imported a shard which this node has also imported.
 
-        The caller must leave the assignments of such a shard unchanged for now.
+        If so, start to resolve the conflict. The caller must then leave the assignments of that shard unchanged for
+        now.
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
         latest = self._assignments.moves.resolve(shard_id)
@@ -446,7 +473,8 @@ class Handoffs:
         ):
             return False
         if not awaits_takeover and self._member_list.local.incarnation > into.primary:
-            self._outbox.send_reliable(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
+            # the other node has the lower incarnation, so it must hand off
+            self._outbox.send_reliable(sender, ShardMoved(shard_id, own))
         elif shard_id not in self._duplicates:
             self._duplicates[shard_id] = _DuplicateImport(into)
             if len(self._duplicates) > DUPLICATES_MAX_COUNT:
@@ -454,7 +482,10 @@ class Handoffs:
         return True
 
     def _resolve_duplicates(self, now_ms: int) -> None:
-        """Hand off the local shard to a higher incarnation that has imported one of the same shards."""
+        """Resolve the cases in which this node and another node have imported the same shard.
+
+        The node with the lower incarnation hands off its whole shard to the other node.
+        """
         for shard_id, duplicate in list(self._duplicates.items()):
             own, into, latest = (
                 self._shards.own,
@@ -462,7 +493,7 @@ class Handoffs:
                 self._assignments.moves.resolve(shard_id),
             )
             if self._takeover.awaits_takeover(latest):
-                continue  # it is part of a shard that this node is about to import
+                continue  # the duplicate is part of a shard that this node is about to import
             if latest != own.id or into == own.id:
                 del self._duplicates[shard_id]
             elif into.primary in self._member_list and self._member_list.local.incarnation > into.primary:
@@ -480,7 +511,7 @@ class Handoffs:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Fail or redirect the handoffs to a departed member, and drop the handoffs from it."""
+        """Fail or redirect the handoffs to a member that is gone, and discard the handoffs from that member."""
         current = self._member_list.current_incarnation(incarnation)
         for shard_id, handoff in list(self._outgoing.items()):
             if handoff.successor == incarnation and current is not None:
@@ -494,7 +525,10 @@ class Handoffs:
             del self._incoming[shard_id]
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Drop all handoffs and unfreeze their shards, because the links have restarted."""
+        """Abandon all handoffs after this node has rejoined, because its connections to other members were reset.
+
+        The shards that were being handed off may be changed again.
+        """
         self._incoming.clear()
         self._complete.clear()
         outgoing, self._outgoing = self._outgoing, {}

@@ -1,9 +1,9 @@
 """Jobs in doubt: at-most-once jobs that an unreachable primary may or may not have started.
 
-A primary replicates each start first, so after a confirmed crash its backups know which jobs it had started. A primary
-that only became unreachable may still be working on the other side of a network partition. Its waiting at-most-once
-jobs are taken over in the state DOUBTFUL and do not start. An operator can resolve them with `zhero retry` or `zhero
-cancel`.
+A primary replicates the assignment of an at-most-once job before the job starts. So after a confirmed crash, the
+backups know which jobs the primary had started. A primary that only became unreachable may still be working on the
+other side of a network partition. Its waiting at-most-once jobs are taken over in the state DOUBTFUL and do not start.
+An operator can resolve them with `zhero retry` or `zhero cancel`.
 
 If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that the
 handoff does not mention finishes as lost. The same happens if the old primary returns and hands off nothing, because it
@@ -20,18 +20,24 @@ from ..schema.ids import JobId, NodeId
 from ..schema.values import JobState, Outcome, Status
 
 HANDOFF_WAIT_MS = 30_000
-"""Time that a returned primary has to hand off its shard before its jobs in doubt finish as lost."""
+"""How long to wait for a former primary that is reachable again to hand off its shard.
+
+After this time, the at-most-once jobs that the former primary may have started are finished as lost.
+"""
 CHECK_INTERVAL_MS = 1_000
 _LOST = Outcome(Status.LOST)
 
 
 def jobs_in_doubt(shard: Shard, node: NodeId) -> list[JobId]:
-    """Return the jobs in doubt that the given node may have started."""
+    """Return the at-most-once jobs that are blocked because `node`, their former primary, may have started them."""
     return [job for job, primary in _former_primaries(shard).items() if primary == node]
 
 
 def finish_in_doubt_as_lost(log: ShardLog, node: NodeId, now_ms: int) -> None:
-    """Finish as lost the jobs that are still in doubt after their old primary has reported all that it knows."""
+    """Finish as lost the at-most-once jobs that `node`, their former primary, may have started.
+
+    Call this when that node is back and has had its chance to report which jobs it never started.
+    """
     lost = jobs_in_doubt(log.shard, node)
     if lost:
         log.append(Done(lost, [_LOST] * len(lost), now_ms))
@@ -45,7 +51,10 @@ def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
 
 
 class InDoubtJobs:
-    """Finishes jobs in doubt whose old primary has returned but does not report them."""
+    """Finishes blocked at-most-once jobs as lost if their former primary is back but does not report on them.
+
+    Such a job is *in doubt*: the former primary may have started it while that primary was unreachable.
+    """
 
     def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
         self._member_list = member_list
@@ -55,7 +64,10 @@ class InDoubtJobs:
         self.is_idle = True  # no returned primary is being waited for
 
     def process_pending(self, now_ms: int) -> None:
-        """Check for returned primaries, at most once per `CHECK_INTERVAL_MS`."""
+        """Check whether the former primaries of blocked at-most-once jobs have become members again.
+
+        The check runs at most once per `CHECK_INTERVAL_MS`.
+        """
         logs = [log for log in self._shards if log.shard.count(JobState.DOUBTFUL)]
         if not logs:
             self._returned_at_ms.clear()

@@ -1,15 +1,16 @@
-"""Leader election for the delayed shard, which holds the delayed jobs and the schedules of periodic tasks.
+"""Leader election for the delayed queue, whose shard holds the delayed jobs and the schedules of periodic tasks.
 
-The *owner* is the elected leader: the primary of the delayed shard. Each new owner takes a term that is higher than any
-that it has seen, and the pair of term and owner fences entries and assignments. The next-oldest members are the owner's
-backups. The owner changes in four cases:
+The *owner* is the elected leader: the primary of that shard. Each new owner takes a term that is higher than any that
+it has seen, so that members can reject the log entries and assignments of an earlier owner. The next-oldest members are
+the owner's backups. The owner changes in four cases:
 
 - The owner dies. The backup with the best replica takes over (see `takeover.py`).
-- No replica exists. The oldest member creates an empty delayed shard.
+- No replica exists. The oldest member creates an empty delayed queue.
 - Two owners meet, because a partition heals or two clusters merge. The higher term wins, then the lower join number,
   then the lower incarnation. The loser hands its shard off to the winner.
-- The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. Its first responsive backup supersedes it. The old owner
-  remains a member and keeps its running jobs, and verifies its ownership before it changes the shard again.
+- The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. The first responsive backup takes over. The old owner
+  remains a member and keeps its running jobs. Before it changes the shard again, it asks the other members whether it
+  is still the owner.
 """
 
 from __future__ import annotations
@@ -30,21 +31,24 @@ from .handoff import Handoffs
 from .takeover import Takeover
 
 CLAIM_DELAY_MS = 3_000
-"""Time without an owner after which the oldest member creates a delayed shard. A backup would take over sooner."""
-SUPERSEDE_AFTER_MS = 5_000
-"""Time for which the owner's event loop must be blocked before a backup supersedes it."""
-VERIFY_AFTER_PAUSE_MS = 4_000
-"""Length of a local pause after which the owner checks whether it was superseded.
+"""How long the delayed queue must be without an owner before the oldest member creates an empty delayed queue.
 
-It is shorter than `SUPERSEDE_AFTER_MS` to allow for differences in clocks and heartbeat timing.
+If a backup has a replica of the queue, that backup takes over sooner.
+"""
+SUPERSEDE_AFTER_MS = 5_000
+"""How long the event loop of the delayed queue's owner must be blocked before a backup takes over the queue."""
+VERIFY_AFTER_PAUSE_MS = 4_000
+"""How long the owner of the delayed queue must have stalled before it checks whether a backup has taken over.
+
+The value is lower than `SUPERSEDE_AFTER_MS` to allow for differences in clocks and heartbeat timing.
 """
 
 
 class Ownership:
-    """Tracks which member is the owner, and makes this node the owner when necessary.
+    """Tracks which member is the owner of the delayed queue, and makes this node the owner when necessary.
 
     Args:
-        moved: Maps each shard that has been merged into another shard to that shard.
+        moved: For each shard that has been merged into another shard, the id of that other shard.
         on_owner_changed: Called when this node or another member has become the owner.
     """
 
@@ -78,7 +82,7 @@ class Ownership:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The current owner, or None if no owner is known."""
+        """The member that owns the delayed queue, or None if no owner is known."""
         return None if self._delayed_shard_id is None else self._delayed_shard_id.primary
 
     @property
@@ -91,7 +95,7 @@ class Ownership:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the owner is established, so that `process_pending` has nothing to do."""
+        """Whether the delayed queue has an established owner, so that `process_pending` has nothing to do."""
         log, current = self._shards.delayed, self._delayed_shard_id
         if current is None or self._needs_announcement:
             return False
@@ -104,13 +108,16 @@ class Ownership:
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare_shard(self, term: int) -> ShardLog:
-        """Create a delayed shard that this node can fill before it becomes the owner. Other nodes do not see it yet."""
+        """Create an empty shard for the delayed queue, which this node can fill before it becomes the queue's owner.
+
+        Other nodes do not see the shard yet.
+        """
         log = ShardLog(Shard("delayed", self._member_list.local.incarnation, term, self._limits), term)
         self._shards.prepare(log)
         return log
 
     def become_owner(self, term: int, log: ShardLog | None = None) -> ShardLog:
-        """Make this node the owner if it is not already, and return the delayed shard.
+        """Make this node the owner of the delayed queue unless it already is, and return the queue's shard.
 
         Call `announce_if_new` only after importing the previous owner's data. Otherwise new schedules would be created
         before the existing ones arrive.
@@ -128,7 +135,7 @@ class Ownership:
         return self._shards.activate(log)
 
     def announce_if_new(self, now_ms: int) -> None:
-        """Announce this node as the owner if `become_owner` has created a shard since the last call."""
+        """If `become_owner` has just made this node the owner of the delayed queue, announce that to all members."""
         log = self._shards.delayed
         if self._needs_announcement and log is not None:
             self._set_delayed_shard(log.id, now_ms)
@@ -136,14 +143,14 @@ class Ownership:
         self._needs_announcement = False
 
     def announce(self) -> None:
-        """Announce to all members that this node is the owner, if it is."""
+        """If this node owns the delayed queue, announce that to all members."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             for member in self._member_list.others:
                 self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_member_added(self, member: Member) -> None:
-        """Announce to a new member that this node is the owner, if it is."""
+        """If this node owns the delayed queue, announce that to the new member."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
@@ -171,7 +178,7 @@ class Ownership:
             self._set_delayed_shard(shard_id, now_ms)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
-        """Follow the delayed shard when it is merged into the shard of another owner."""
+        """Record the new owner of the delayed queue if the queue's shard has been merged into the shard `into`."""
         if shard_id == self._delayed_shard_id and into.primary in self._member_list:
             self._set_delayed_shard(into, now_ms)
 
@@ -194,7 +201,10 @@ class Ownership:
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
-        """Announce the local delayed shard again after it was frozen or has changed its id."""
+        """Announce again that this node owns the delayed queue.
+
+        Call this when the node resumes serving the queue after an interruption, or when the queue's shard has a new id.
+        """
         log = self._shards.delayed
         if log is not None:
             if log.id == self._delayed_shard_id:
@@ -216,7 +226,7 @@ class Ownership:
                 self._set_delayed_shard(min(owned, key=self._rank), now_ms)
 
     def relinquish(self, now_ms: int) -> None:
-        """Record that this node is no longer the owner, after it has handed off the delayed shard."""
+        """Record that this node no longer owns the delayed queue, because it has handed the queue off."""
         if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.local.incarnation:
             self._delayed_shard_id = None
             self._ownerless_since_ms = now_ms
@@ -224,7 +234,11 @@ class Ownership:
     # --- election -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, takeover: Takeover, transfer: Handoffs, replicas: Replicas, now_ms: int) -> None:
-        """Claim ownership if there is no owner, yield to a better owner, or supersede a blocked one."""
+        """Advance the election of the delayed queue's owner.
+
+        This node claims the queue if it has no owner, hands the queue off if another owner has precedence, or takes the
+        queue over if the owner's event loop is blocked.
+        """
         local, log = self._member_list.local, self._shards.delayed
         self._pending_claim_at_ms = None
         if not local.join_number:
@@ -279,5 +293,5 @@ class Ownership:
         return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which this node may claim ownership, or None."""
+        """Return the time at which this node may claim a delayed queue that has no owner, or None."""
         return self._pending_claim_at_ms

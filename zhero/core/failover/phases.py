@@ -29,7 +29,7 @@ HISTORY_MAX_COUNT = 12
 
 
 class Phase(Enum):
-    """The phase of a shard on one node."""
+    """The failover state of a shard on one node, such as serving it, replicating it or taking it over."""
 
     ABSENT = "absent"  # this node does not know the shard
     # This node is or was the primary.
@@ -55,11 +55,15 @@ class Phase(Enum):
 
 P = Phase
 _TAKEOVER_PHASES = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
-"""The phases of a takeover. A replica can arrive and lose its primary within one loop iteration."""
-_TAKEOVER_EXITS = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
-"""The ways in which a takeover ends early.
+"""The phases of a shard during a takeover.
 
-The replica is dropped, the primary is alive after all, the primary hands the shard off, or another node takes it over.
+They can follow any replica phase, because a replica can arrive and lose its primary within one loop iteration.
+"""
+_TAKEOVER_EXITS = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
+"""The phases that a shard can enter when its takeover ends early.
+
+This happens if the replica is dropped, the primary turns out to be alive, the primary hands the shard off, or another
+node takes the shard over.
 """
 TRANSITIONS: dict[Phase, set[Phase]] = {
     P.ABSENT: set(Phase) - {P.ABSENT},
@@ -80,18 +84,24 @@ TRANSITIONS: dict[Phase, set[Phase]] = {
     P.RECEIVING: _TAKEOVER_PHASES | _TAKEOVER_EXITS | {P.LOADING},
     P.MOVED: _TAKEOVER_PHASES | {P.ABSENT, P.LOADING, P.FOLLOWING, P.RECEIVING},
 }
-"""The phases that may follow each phase. One observed transition can cover several within a loop iteration."""
+"""For each phase of a shard, the phases that may follow it.
+
+Phases are observed once per loop iteration, so one listed transition can stand for several steps.
+"""
 
 
 class PhaseTracker:
-    """Tracks the phases of one node's shards, and checks each transition. It keeps a short history for errors."""
+    """Tracks the failover phase of each shard on one node, and checks that each phase change is legal.
+
+    The tracker keeps a short history of phases for its error messages.
+    """
 
     def __init__(self) -> None:
         self.phases: dict[ShardId, Phase] = {}
         self._histories: dict[ShardId, deque[str]] = {}
 
     def observe(self, observed: Iterable[tuple[ShardId, Phase]], moved: Container[ShardId], now_ms: int) -> None:
-        """Record the current phases, and check them against those of the previous call.
+        """Record the current phase of each shard, and check that each change since the previous call is legal.
 
         Args:
             moved: The shards that have been merged into other shards.
@@ -103,7 +113,8 @@ class PhaseTracker:
         for shard_id, phase in observed:
             if shard_id in current:
                 raise Bug(
-                    f"{shard_id} is both {current[shard_id].value} and {phase.value}: {self.describe_history(shard_id)}"
+                    f"shard {shard_id} is in two phases, {current[shard_id].value!r} and {phase.value!r}; "
+                    f"history: {self.describe_history(shard_id)}"
                 )
             current[shard_id] = phase
         previous = self.phases
@@ -120,8 +131,8 @@ class PhaseTracker:
             history.append(f"{phase.value} at {now_ms} ms")
             if phase not in TRANSITIONS[previous_phase]:
                 raise Bug(
-                    f"illegal transition {previous_phase.value} -> {phase.value} of {shard_id}: "
-                    f"{self.describe_history(shard_id)}"
+                    f"illegal transition {previous_phase.value} -> {phase.value} of shard {shard_id}; "
+                    f"history: {self.describe_history(shard_id)}"
                 )
         for shard_id in self._histories.keys() - self.phases.keys():
             if len(self._histories) > HISTORY_MAX_COUNT * max(1, len(self.phases)):

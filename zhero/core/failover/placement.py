@@ -4,7 +4,7 @@
 - `takeover.py` takes over the shard of a dead primary from a replica.
 - `handoff.py` moves a shard from a live primary to a successor.
 - `rejoin.py` checks whether a node that was away is still the primary of its shards.
-- `owner.py` elects the owner, which is the primary of the delayed shard.
+- `owner.py` elects the owner of the delayed queue.
 
 This module sets the order in which the protocols run. It also handles the events that concern several of them: a member
 departs, this node rejoins, or a shard moves.
@@ -52,9 +52,9 @@ class Placement:
     """Runs the failover protocols of one node.
 
     Args:
-        on_owner_changed: Called when this node or another member has become the owner.
+        on_owner_changed: Called when this node or another member has become the owner of the delayed queue.
         on_handed_off: Called with each local shard that a successor has accepted.
-        on_resumed: Called with each frozen local shard that this node serves again.
+        on_resumed: Called with a local shard when this node starts serving the shard again after an interruption.
     """
 
     def __init__(
@@ -128,19 +128,18 @@ class Placement:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_joined(self, now_ms: int) -> None:
-        """Run the owner election after this node has become a member."""
+        """Start the election of the delayed queue's owner after this node has become a member."""
         self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
 
     def handle_member_added(self, member: Member) -> None:
-        """Send a new member what it may have missed about the owner and about moved shards."""
+        """Inform a new member about the owner of the delayed queue, and about shards that have moved between nodes."""
         self.ownership.handle_member_added(member)
         self.handoffs.announce_imports(member.incarnation)
 
     def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
-        """Handle the end of a member's incarnation.
+        """Requeue the jobs of a member that has died or left, and start to take over the member's shards.
 
-        Its jobs are requeued, unless the same process has already rejoined and still runs them. Takeovers of its shards
-        start.
+        If the same process has already rejoined under a new incarnation, it keeps the jobs that it is running.
         """
         incarnation = departed.info.incarnation
         self.ownership.handle_member_removed(incarnation, now_ms)
@@ -158,7 +157,10 @@ class Placement:
         self.takeover.handle_member_removed(departed, now_ms)
 
     def reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
-        """Reset the protocols for this node's new incarnation. The caller must then start `rejoin`."""
+        """Reset the failover protocols after this node has rejoined under a new incarnation.
+
+        The caller must then call `Rejoin.start_after_rejoin`.
+        """
         self.takeover.finish_imports(now_ms)
         self._assignments.reset_after_rejoin(previous)
         self._dispatcher.reset_after_rejoin(previous)
@@ -167,10 +169,10 @@ class Placement:
         self.takeover.reset_after_rejoin()
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
-        """Handle a pause of the local process.
+        """Adjust the failover protocols after this process was suspended or stalled for `paused_ms`.
 
         Returns:
-            Whether this node was the owner and now has to verify that it was not superseded.
+            Whether this node owned the delayed queue and now checks that no backup has taken the queue over.
         """
         self._queries.extend_after_pause(paused_ms, now_ms)
         if paused_ms < VERIFY_AFTER_PAUSE_MS or not self.ownership.is_local:
@@ -184,9 +186,9 @@ class Placement:
         if message.into == message.shard_id:
             self._assignments.unfence(message.shard_id, sender)
             return
-        # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
+        # Keep the replicas of this node's own earlier shards: its recovery queries will decide what happens to them.
         if message.shard_id.primary.node != self._member_list.local.incarnation.node and not message.more:
-            self.takeover.drop(message.shard_id, now_ms)  # else this node asks already whose it is, and all will tell
+            self.takeover.drop(message.shard_id, now_ms)
         if self.handoffs.detect_duplicate(sender, message):
             return
         local_log = self._shards.get(message.shard_id)
@@ -223,10 +225,10 @@ class Placement:
             self.handoffs.handle_chunk(sender, message, now_ms)
 
     def _choose_target(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
-        """Return the local shard into which a handoff is merged, or None if this node cannot accept it.
+        """Return the local shard into which an incoming shard must be merged, or None to refuse the handoff.
 
         Args:
-            prepared: A partly built delayed shard, used if this node is not the owner yet.
+            prepared: A partly built shard for the delayed queue. It is used if this node does not own that queue yet.
         """
         if shard_id.name == "own":
             return self._shards.own
@@ -235,10 +237,10 @@ class Placement:
         return self.ownership.become_owner(shard_id.term + 1, prepared)
 
     def phases(self, *, is_recovering: bool) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield each shard that this node knows, with its phase.
+        """Yield each shard that this node knows, together with the shard's failover phase on this node.
 
         Args:
-            is_recovering: Whether the shards from the journal are still waiting for former members.
+            is_recovering: Whether this node has restarted and still waits for the members that its journal lists.
         """
         for log in self._shards:
             if not log.is_frozen:
@@ -260,7 +262,7 @@ class Placement:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
-        """Advance all protocols after a change. The caller must then call `Ownership.announce_if_new`."""
+        """Advance all failover protocols. The caller must then call `Ownership.announce_if_new`."""
         self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
         self.takeover.process_pending(now_ms)
         self.rejoin.process_pending(now_ms)
@@ -269,7 +271,10 @@ class Placement:
         self._in_doubt.process_pending(now_ms)
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return pairs (waiting node, awaited node) for shards that cannot resume yet. They must not form a cycle."""
+        """Return a pair (waiting node, awaited node) for each shard that cannot resume until another node acts.
+
+        A cycle in these pairs would be a deadlock.
+        """
         local_node = self._member_list.local.incarnation.node
         outgoing = [(local_node, other) for other in self.rejoin.awaited_nodes()]
         return outgoing + [(other, local_node) for other in self.takeover.blocked_nodes()]

@@ -1,4 +1,4 @@
-"""The recovery query: before a shard gets a new primary, ask every member which of its jobs the member holds.
+"""The recovery query: before a shard gets a new primary, ask each member which jobs of the shard are assigned to it.
 
 A member that has replied ignores the old primary from then on. It keeps its assignments for the new primary, until the
 querying node abandons the takeover or dies.
@@ -20,22 +20,22 @@ from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
 
 SLOW_MEMBER_TIMEOUT_MS = 1_000
-"""Time to wait for the reply of a member that is lagging or suspect."""
+"""How long a failover waits for the reply of a member whose event loop is blocked, or that is suspected to be dead."""
 QUERY_TIMEOUT_MS = 10_000
-"""Time to wait for the reply of a healthy member."""
+"""How long a failover waits for a healthy member to report which of the shard's jobs it has."""
 
 
 @dataclass(slots=True)
 class RecoveryQuery:
-    """A recovery query for one shard, and the replies so far.
+    """The state of a request that asks all members which jobs of one shard are assigned to them.
 
     Attributes:
         awaiting: The members that have not finished replying.
-        assignments: The jobs of the shard that each member holds.
-        moved_into: The shard into which this one has already been merged, or None. It equals `shard_id` if another node
-            has a copy that takes precedence.
-        is_successor_rejoining: Whether the shard was merged into one whose primary has rejoined, and has not verified
-            its shards yet.
+        assignments: For each member that has replied, the jobs of the shard that are assigned to that member.
+        moved_into: The shard into which the queried shard has already been merged, or None. The value equals `shard_id`
+            if another node has a copy of the shard that takes precedence.
+        is_successor_rejoining: Whether the queried shard was merged into another shard whose primary has rejoined, and
+            does not know yet whether it is still that shard's primary.
     """
 
     shard_id: ShardId
@@ -52,7 +52,10 @@ class RecoveryQuery:
 
 
 class RecoveryQueries:
-    """Sends recovery queries and collects the replies."""
+    """Asks all members which jobs of a shard are assigned to them, and collects the replies.
+
+    This precedes a failover.
+    """
 
     def __init__(self, member_list: MemberList, assignments: Assignments, outbox: Outbox) -> None:
         self._member_list = member_list
@@ -70,7 +73,7 @@ class RecoveryQueries:
         now_ms: int,
         next_index: int = 0,
     ) -> None:
-        """Query all members about a shard, replacing any earlier query for it.
+        """Ask all members which jobs of a shard are assigned to them. This replaces any earlier query for the shard.
 
         Args:
             on_done: Called once, when every member has replied, departed or timed out.
@@ -151,14 +154,17 @@ class RecoveryQueries:
         return True
 
     def extend_after_pause(self, paused_ms: int, now_ms: int) -> None:
-        """Extend the timeouts by the length of a local pause, or restart them after a long pause."""
+        """Extend the timeouts of the running queries after this process was stalled for `paused_ms`.
+
+        After a long stall, the timeouts start again from the beginning.
+        """
         for query in self._queries.values():
             query.started_at_ms = now_ms if paused_ms >= SLOW_MEMBER_TIMEOUT_MS else query.started_at_ms + paused_ms
 
     def reset_after_rejoin(self) -> None:
-        """Drop all queries: the links have restarted, so no replies will arrive."""
+        """Drop all queries after this node has rejoined. Its connections were reset, so no replies will arrive."""
         self._queries.clear()
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which the next member times out, or None."""
+        """Return the time at which the wait for a member's reply next times out, or None."""
         return self._check_at_ms

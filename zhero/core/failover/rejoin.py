@@ -1,6 +1,7 @@
-"""Verifying that a node is still the primary of its shards after it rejoins, restarts or was paused.
+"""Checks whether a node is still the primary of its shards after the node has rejoined, restarted or stalled.
 
-The node freezes each shard and sends a recovery query (see `recovery_query.py`). The result decides what follows:
+This check is called *verification*. The node *freezes* each shard (stops changing it), and asks all members about the
+shard (see `recovery_query.py`). The result decides what follows:
 
 - No other member has taken the shard over. The node resumes it under its current incarnation.
 - Another member has taken it over. The node hands its copy off to that member (see `handoff.py`). If two nodes have
@@ -10,8 +11,8 @@ The node freezes each shard and sends a recovery query (see `recovery_query.py`)
 
 A restarted primary answers queries about its own shards, and does not wait for the shards of other nodes.
 
-An owner whose event loop was blocked verifies the delayed shard in the same way, although it was never declared dead.
-If no backup has superseded it, the shard keeps its id and its replicas.
+If the event loop of the delayed queue's owner was blocked, that node verifies the queue's shard in the same way,
+although the node was never declared dead. If no backup has taken over, the shard keeps its id and its replicas.
 """
 
 from __future__ import annotations
@@ -39,14 +40,18 @@ from .takeover import Takeover
 
 QUERY_RETRY_MS = 250
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000
-"""Time to wait for a successor that has also restarted, before reminding all members that it took the shard over."""
+"""How long to wait for a restarted node that had taken over one of this node's shards.
+
+After this time, this node informs all members of that takeover, in case the other node's journal has lost it.
+"""
 
 
 class Rejoin:
-    """Verifies this node's shards, and then resumes them or hands them off.
+    """Checks whether this node is still the primary of its shards, and then resumes each shard or hands it off.
 
     Args:
-        before_freeze: Called with each shard of the running process just before it is frozen for verification.
+        before_freeze: Called with a shard just before the node stops changing it for the check. It is not called for
+            shards that were loaded from the journal.
         on_resumed: Called with each shard that this node serves again, under its new id.
     """
 
@@ -86,15 +91,22 @@ class Rejoin:
         self.is_takeover_imminent = False  # another node is trying to take over a shard from the journal
 
     def is_verifying(self, shard_id: ShardId) -> bool:
-        """Return whether the shard is frozen until its primary is known."""
+        """Return whether this node has suspended the shard while it checks whether it is still the shard's primary."""
         return shard_id in self._verifying
 
     def start_after_rejoin(self, now_ms: int) -> None:
-        """Freeze and verify all local shards after this node has rejoined as a new incarnation."""
+        """Check whether this node is still the primary of its shards, after it has rejoined under a new incarnation.
+
+        The shards are not changed until the other members have replied.
+        """
         self._verify_all(now_ms, restarted=False)
 
     def start_after_restart(self, now_ms: int) -> None:
-        """Freeze and verify the shards loaded from the journal. The runs of the previous process have ended with it."""
+        """Check whether this node is still the primary of the shards that it has loaded from its journal.
+
+        The shards are not changed until the other members have replied. Jobs that the previous process was running
+        count as interrupted.
+        """
         self._verify_all(now_ms, restarted=True)
 
     def _verify_all(self, now_ms: int, *, restarted: bool) -> None:
@@ -110,7 +122,10 @@ class Rejoin:
             self._freeze_and_verify(log, now_ms)
 
     def verify_ownership(self, now_ms: int) -> None:
-        """Freeze and verify the delayed shard, after a pause long enough for a backup to have superseded this node."""
+        """Check whether this node still owns the delayed queue after its event loop stalled.
+
+        A backup may have taken over meanwhile, so the queue is not changed until the other members have replied.
+        """
         log = self._shards.delayed
         if log is not None:
             self.last_indexes[log.id] = log.last_index
@@ -123,7 +138,10 @@ class Rejoin:
         self.process_pending(now_ms)
 
     def process_pending(self, now_ms: int) -> None:
-        """Start the recovery queries that are due. In majority mode they wait for the quorum lease."""
+        """Ask the other members whether they have taken over this node's suspended shards, if a query is due.
+
+        With `partition="majority"`, the queries wait until this node can reach a majority.
+        """
         if not self._verifying:
             self.returned_shards.clear()
         if self._majority.has_lease:
@@ -136,7 +154,9 @@ class Rejoin:
                     )
 
     def close(self) -> None:
-        """Stop verifying because this node has left. The shards stay frozen, and their backups take them over."""
+        """Stop checking this node's shards, because the node has left the cluster. The backups will take the shards
+        over.
+        """
         self._verifying.clear()
         self._retry_at_ms.clear()
         self.returned_shards.clear()
@@ -192,20 +212,21 @@ class Rejoin:
             self._takeover.start_waiting_import(successor, now_ms)
 
     def _durable_index(self, shard_id: ShardId) -> int:
-        """Return the last index of a local shard that other nodes may rely on, or 0 if there is none.
+        """Return the last log index of a local shard that is safely stored, or 0 if no index is.
 
-        A restored shard reports 0 until the journal has all of it, so that the backups keep their replicas.
+        If the shard was restored from a backup's replica, return 0 until the journal has all of it. This makes the
+        backups keep their replicas.
         """
         written = self._verifying[shard_id].journaled_index if shard_id in self._verifying else None
         is_written = written is None or written >= self._restored_indexes.get(shard_id, 0)
         return self.last_indexes[shard_id] if is_written else 0
 
     def claim_shard(self, sender: Incarnation, message: QueryAssignments) -> bool:
-        """Return whether this node claims the queried shard as its own, which stops the sender's takeover.
+        """Return whether this restarted node keeps the shard that `sender` wants to take over.
 
-        The node claims a shard from before its restart if it has every entry that the sender has. It does so even while
-        it waits for former members, because the sender does not wait for them. Otherwise the sender could take over
-        from a shorter replica (seed 7100012).
+        The node keeps a shard from before its restart if it has every log entry that the sender has. It replies so even
+        while it is still waiting for former members, because the sender does not wait for those members. Otherwise the
+        sender could take over from a shorter replica (seed 7100012).
         """
         local, shard_id = self._member_list.local.incarnation, self._assignments.moves.resolve(message.shard_id)
         if shard_id not in self.last_indexes or shard_id.primary.boot == local.boot or sender.node == local.node:
@@ -215,7 +236,10 @@ class Rejoin:
         return has_all and self._majority.has_lease
 
     def _restore(self, old_log: ShardLog, restored_id: ShardId, returned: ReturnedShard, now_ms: int) -> None:
-        """Replace a shard with a longer replica that a backup has returned, and verify it again."""
+        """Replace a local shard with a more complete replica that a backup has sent back.
+
+        Then ask the members again whether this node is still the shard's primary.
+        """
         self._forget_indexes(old_log.id)
         del self._verifying[old_log.id]
         self._successors.pop(old_log.id, None)
@@ -242,23 +266,30 @@ class Rejoin:
         self._freeze_and_verify(log, now_ms)
 
     def next_shard_id(self, shard_id: ShardId) -> ShardId:
-        """Return the id that a shard of an earlier incarnation will have when this node resumes it."""
+        """Return the id that a shard from before this node's restart or rejoin will have once the node
+        serves it again.
+        """
         return ShardId(shard_id.name, self._member_list.local.incarnation, shard_id.term + (shard_id.name == "delayed"))
 
     def _forget_indexes(self, shard_id: ShardId) -> None:
-        """Drop the indexes of a shard whose verification has finished."""
+        """Drop the log indexes that were saved for a shard while this node checked whether it is still the primary."""
         self._restored_indexes.pop(shard_id, None)
         del self.last_indexes[shard_id]
 
     def _has_longer_replica(self, query: RecoveryQuery, destination: ShardId) -> bool:
-        """Return whether another node has a longer replica of the shard, or a replica of a later incarnation of it."""
+        """Return whether the replies to `query` show that another node has a more recent copy of this node's shard.
+
+        That copy either has more log entries, or belongs to a later incarnation of this node.
+        """
         is_later = (
             destination.primary.node == query.shard_id.primary.node and destination.primary not in self._member_list
         )
         return destination == query.moved_into and (destination == query.shard_id or is_later)
 
     def awaited_nodes(self) -> list[NodeId]:
-        """Return the restarted nodes that took over a local shard and must resume before this node can continue."""
+        """Return the nodes for which this node is waiting: each took over one of its shards, and
+        has since restarted.
+        """
         return [
             successor.primary.node
             for shard_id, (successor, _) in self._successors.items()
@@ -266,7 +297,10 @@ class Rejoin:
         ]
 
     def _rejoining_successor(self, successor: ShardId | None) -> ShardId | None:
-        """Return the successor shard if its primary has also returned and not yet verified it, otherwise None."""
+        """Return `successor` if its primary is a member again, but under a new incarnation. Otherwise return None.
+
+        `successor` is the shard into which one of this node's shards was merged.
+        """
         if (
             successor is None
             or successor.primary in self._member_list
@@ -276,18 +310,22 @@ class Rejoin:
         return successor
 
     def _should_wait_for(self, successor: ShardId, destination: ShardId) -> bool:
-        """Return whether to wait until the successor's primary has resumed its shard or handed it off.
+        """Return whether to wait for the restarted node that took over this node's shard, merging it into `successor`.
 
-        This node must not wait if the other node is waiting for it. That happens in two cases: a better replica of the
-        successor is about to be taken over here, or both took over each
-        other's shard and this node has the higher id.
+        The wait lasts until that node has resumed `successor` or handed it off. To avoid a deadlock, this node does not
+        wait if the other node is waiting for this node. That happens in two cases: this node is about to take over
+        `successor` from a better replica, or the two nodes took over each other's shards and this node has the higher
+        id.
         """
         local = self._member_list.local.incarnation.node
         is_mutual = destination.primary.node == local
         return not (self._takeover.has_query_result(successor) or (is_mutual and local > successor.primary.node))
 
     def _wins_mutual_takeover(self, other: Incarnation) -> bool:
-        """Return whether this node also took over a shard of the other node, and has the higher node id."""
+        """Return whether this node keeps its shard although `other` has taken the shard over.
+
+        This is the case if the two nodes took over each other's shards, and this node has the higher node id.
+        """
         local = self._member_list.local.incarnation
         moved = self._assignments.moves.destinations.items()
         took_over = any(
@@ -297,7 +335,7 @@ class Rejoin:
         return took_over and local.node > other.node
 
     def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
-        """Serve a shard again after the query has shown that no other node took it over."""
+        """Serve a shard again, after the members' replies have shown that no other node has taken it over."""
         assigned_by_worker: dict[Incarnation, list[JobId]] = {}
         for record in log.shard.records.values():
             if record.worker is not None and record.worker != log.shard.primary:
@@ -307,7 +345,8 @@ class Rejoin:
         if log.primary != self._member_list.local.incarnation:
             log.primary = self._member_list.local.incarnation
             log.term += log.name == "delayed"
-        # never declared dead: keep the id and the replicas, unless a node that is now gone had superseded this one
+        # This node was never declared dead. Keep the shard's id and replicas, unless a node that is now gone had taken
+        # the shard over.
         else:
             self._handoffs.rename_if_moved(log)
         self._takeover.adopt_assignments(log, query, assigned_by_worker, now_ms)
@@ -320,5 +359,5 @@ class Rejoin:
             self._forget_indexes(log.id)
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which the next query is repeated, or None."""
+        """Return the time at which this node next asks the members again about one of its shards, or None."""
         return min(self._retry_at_ms.values(), default=None) if self._majority.has_lease else None

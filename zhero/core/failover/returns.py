@@ -5,7 +5,7 @@ over in that case: two restarted primaries could then wait for each other's take
 7000283). Instead it sends its replica to the primary, which continues from it (see `rejoin.py`). The backup keeps the
 replica until then (see `takeover.py`).
 
-At most one replica per backup is buffered for each local shard that is being verified.
+The primary buffers at most one replica per backup and shard, and only while it checks whether it keeps its shards.
 """
 
 from __future__ import annotations
@@ -27,7 +27,11 @@ CHUNK_ESTIMATE_BYTES = 128 * 1024
 def send_shard(
     outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, last_index: int = 0
 ) -> None:
-    """Send a whole shard in chunks, to a successor or back to its primary. See `HandoffChunk` for `last_index`."""
+    """Send a whole shard to another member in chunks.
+
+    The receiver is either the shard's next primary, or its restarted primary whose journal is incomplete. Only in the
+    second case, `last_index` is set to the index of the replica's last log entry.
+    """
     for chunk in export_all(shard):
         outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, last_index), CHUNK_ESTIMATE_BYTES)
     outbox.send_reliable(to, HandoffChunk(shard_id, export_schedules(shard), True, now_ms, last_index))
@@ -35,14 +39,17 @@ def send_shard(
 
 @dataclass(slots=True)
 class ReturnedShard:
-    """A complete replica that a backup has sent back, with the index of its last entry."""
+    """A complete replica that a backup has sent back to its restarted primary, with the index of its last log entry."""
 
     last_index: int
     chunks: list[Chunk]
 
 
 class ReturnedShards:
-    """Collects the replicas that backups send back to this node, and keeps the longest one of each shard."""
+    """Collects the replicas that backups send back to this restarted primary.
+
+    For each shard, only the replica with the most log entries is kept.
+    """
 
     def __init__(self, member_list: MemberList, limits: Limits) -> None:
         self._member_list = member_list
@@ -51,7 +58,7 @@ class ReturnedShards:
         self._complete: dict[ShardId, ReturnedShard] = {}
 
     def handle_chunk(self, sender: Incarnation, message: HandoffChunk) -> None:
-        """Store one chunk of a returned replica.
+        """Store one chunk of a replica that a backup is sending back to this node.
 
         Raises:
             ValueError: The chunks do not form a valid shard. They are discarded.
@@ -65,7 +72,7 @@ class ReturnedShards:
             return
         del self._chunks[sender, shard_id]
         if not (are_valid_numbers(message.last_index) and all(map(is_valid_chunk, chunks))):
-            raise ValueError("the returned chunks do not form a valid shard")
+            raise ValueError("the backup sent back a replica with invalid contents")
         trial_shard = Shard(shard_id.name, shard_id.primary, 0, self._limits, can_dispatch=False)
         for chunk in chunks:
             trial_shard.import_chunk(chunk)  # fail now, before the primary depends on this replica
@@ -74,10 +81,12 @@ class ReturnedShards:
             self._complete[shard_id] = ReturnedShard(message.last_index, chunks)
 
     def pop(self, shard_id: ShardId | None) -> ReturnedShard | None:
-        """Remove and return the returned replica of a shard, or None if no complete one has arrived."""
+        """Remove and return the replica of a shard that a backup has sent back, or None if no complete replica has
+        arrived.
+        """
         return None if shard_id is None else self._complete.pop(shard_id, None)
 
     def clear(self) -> None:
-        """Discard all returned replicas, including incomplete ones."""
+        """Discard all replicas that backups have sent back, including partly received replicas."""
         self._chunks.clear()
         self._complete.clear()
