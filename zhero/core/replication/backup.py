@@ -1,9 +1,9 @@
 """The backup's side of replication: the replicas that this node stores for other primaries.
 
-A primary sends a snapshot in chunks and then every entry, in order, over a reliable link. A replica is *in sync* once
-the last chunk has arrived. The backup sends at most one ack per shard and loop iteration, which covers all earlier
+A primary sends a snapshot in chunks and then every entry, in order, over a reliable connection. A replica is *in sync*
+once the last chunk has arrived. The backup sends at most one ack per shard and loop iteration, which covers all earlier
 entries. If the shard has many stored results, they arrive later, between the entries. When two replicas have the same
-last index, the one with all results is preferred for a takeover.
+last index, the replica that has all results is preferred for a takeover.
 
 A replica to which a message cannot be applied has *diverged*. It is dropped, and the primary sends a new snapshot.
 
@@ -39,12 +39,16 @@ from ..schema.values import Header
 from .log import LocalShards
 
 REPLICAS_MAX_COUNT = 8
-"""Maximum number of replicas for one primary: its two current shards, and earlier terms of them."""
+"""Maximum number of replicas that a node keeps for one primary.
+
+A primary has at most two shards. The other replicas are older versions of these shards.
+"""
 RESYNC_DELAY_MS = 250
 RESYNC_DELAY_MAX_MS = 60_000
-"""Initial and maximum delay before a primary is notified that its replica has diverged.
+"""The maximum delay before a backup reports that it had to drop an inconsistent replica.
 
-The delay doubles each time. Otherwise two incompatible nodes would do nothing but exchange snapshots.
+The delay starts at `RESYNC_DELAY_MS` and doubles each time. The report makes the primary send a new snapshot, so
+without the delay two incompatible nodes would exchange snapshots continuously.
 """
 
 
@@ -126,7 +130,7 @@ class Replicas:
         self._schedule_all_acks()
 
     def _schedule_ack(self, shard_id: ShardId) -> None:
-        """Mark a shard as needing an ack, which `process_pending` will send."""
+        """Record that the primary of a shard must get an acknowledgement. `process_pending` sends it."""
         self._pending_acks[shard_id] = None
         self._pending_work.acks = True
 
@@ -153,7 +157,9 @@ class Replicas:
 
     @property
     def journal_is_late(self) -> bool:
-        """Whether the journal has fallen so far behind that acks no longer wait for it."""
+        """Whether the journal has fallen so far behind that this node acknowledges log entries before they
+        are on disk.
+        """
         return self._journal_is_late
 
     @journal_is_late.setter
@@ -170,11 +176,18 @@ class Replicas:
 
     @property
     def _acks_from_memory(self) -> bool:
-        """Whether acks cover entries that are only in memory, so that this node's disk cannot block other nodes."""
+        """Whether this node acknowledges log entries that are only in memory.
+
+        This is the case without a journal, and also while the disk is full or slow, so that the disk cannot block other
+        nodes.
+        """
         return self._disk_is_full or self._journal_is_late or not self.has_journal
 
     def full_percent(self) -> int:
-        """Return the percentage of this node's job limits that its shards and replicas use. A full disk is 100."""
+        """Return how full this node's job storage is, in percent, counting both its own shards and its replicas.
+
+        If the disk is full, return 100.
+        """
         if self._disk_is_full:
             return 100
         # The jobs of a frozen replica are being imported into a local shard, so do not count them twice.
@@ -201,7 +214,7 @@ class Replicas:
         if shard_id.primary != sender:
             return
         if not are_valid_numbers(message.last_index, message.at_ms, shard_id.term):
-            raise ValueError("invalid index, timestamp or term for a replica")
+            raise ValueError("the primary started a replica with an out-of-range log index, timestamp or term")
         others = [other for other in self.shards_of(sender) if other != shard_id]
         if len(others) >= REPLICAS_MAX_COUNT:
             self.drop(others[0])
@@ -232,7 +245,7 @@ class Replicas:
 
     def _apply_chunk(self, replica: Replica, message: SnapshotChunk) -> None:
         if not is_valid_chunk(message.chunk):
-            raise ValueError("invalid snapshot chunk")
+            raise ValueError("the primary sent an invalid snapshot chunk")
         if replica.is_in_sync:
             replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
@@ -266,7 +279,8 @@ class Replicas:
     def _apply_entries(self, replica: Replica, message: AppendEntries) -> None:
         if message.first_index != replica.last_index + 1:
             raise ValueError(
-                f"entries start at index {message.first_index}, but the last index is {replica.last_index}"
+                f"the primary sent log entries from index {message.first_index}, "
+                f"but the replica ends at index {replica.last_index}"
             )
         for entry in message.entries:
             is_validated = type(entry) is Put and entry.header is self._valid_header
@@ -288,7 +302,7 @@ class Replicas:
         self._replicas[shard_id] = replica
 
     def handle_journaled(self, replica: Replica, index: int) -> None:
-        """Record that the journal has `replica` up to entry `index`, and schedule an ack."""
+        """Record that the journal has stored `replica` up to log entry `index`, and schedule an ack to the primary."""
         replica.journaled_index = index
         for shard_id, candidate in self._replicas.items():
             if candidate is replica:
@@ -296,9 +310,10 @@ class Replicas:
                 break
 
     def is_acked(self, shard_id: ShardId, index: int) -> bool:
-        """Return whether this node's ack for a shard covers entry `index`, which has already arrived.
+        """Return whether this backup can acknowledge the received log entry `index` of a shard.
 
-        Also return True if no such ack will ever be sent, for example because the replica was dropped.
+        With a journal, this is the case once the entry is on disk. Also return True if there is nothing to wait for,
+        for example because the replica was dropped.
         """
         replica = self._get_mutable(shard_id) if self.has_journal else None
         if replica is None or not replica.is_in_sync or self._acks_from_memory:
@@ -315,7 +330,7 @@ class Replicas:
             self.drop(message.shard_id)
 
     def process_pending(self) -> None:
-        """Send the pending acks."""
+        """Send the pending acknowledgements of log entries to the primaries."""
         for shard_id in self._pending_acks:
             replica = self._get_mutable(shard_id)
             if replica is None:
@@ -331,16 +346,20 @@ class Replicas:
         self._pending_work.acks = False
 
     def check(self) -> None:
-        """Check that pending acks are flagged as pending work.
+        """Check that the engine's `acks` flag is set if an acknowledgement is waiting to be sent.
 
         Raises:
             Bug: An ack is pending but would never be sent.
         """
         if self._pending_acks and not self._pending_work.acks:
-            raise Bug("acks are pending but not flagged as pending work")
+            raise Bug("acknowledgements are waiting to be sent, but `pending_work.acks` is not set")
 
     def expire(self, member_list: MemberList, now_ms: int) -> None:
-        """Expire the stored results of each replica by its primary's clock, and report diverged replicas."""
+        """Remove the expired job results from each replica, and notify the primaries of replicas that had to be
+        dropped.
+
+        Results expire according to the clock of the replica's primary.
+        """
         for shard_id, divergence in list(self._divergences.items()):
             if shard_id.primary not in member_list:
                 del self._divergences[shard_id]
@@ -356,7 +375,10 @@ class Replicas:
             )
 
     def position_of(self, shard_id: ShardId) -> ReplicaPosition:
-        """Return how far this node's replica of a shard reaches, as the message used to choose a new primary."""
+        """Return a message with the log position of this node's replica of a shard.
+
+        The backups compare these messages to choose the shard's next primary.
+        """
         replica = self.get(shard_id)
         return (
             ReplicaPosition(shard_id, 0)

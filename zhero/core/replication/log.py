@@ -1,8 +1,8 @@
 """The replicated log of a shard, and the set of shards of which this node is the primary.
 
 When the primary appends an entry, the log numbers it and applies it to the shard immediately. The entry is *committed*
-once the requested number of backups (or all possible ones, in a small cluster) have acknowledged it, and the journal
-has it if there is one. Until then, the jobs that it made ready are not dispatched, and replies to callers wait
+once the requested number of backups (in a small cluster, all other members) have acknowledged it, and the journal has
+it if there is one. Until then, the jobs that it made ready are not dispatched, and replies to callers wait
 (`ShardLog.when_committed`).
 """
 
@@ -26,9 +26,9 @@ from ..schema.records import Chunk
 from ..schema.values import RunReport
 
 MERGED_MAX_COUNT = 1_000
-"""Maximum number of jobs in an entry that is merged from several `Put` entries."""
+"""Maximum number of jobs in a log entry that combines several enqueue calls."""
 MERGED_MAX_BYTES = 64 * 1024
-"""Maximum size of the arguments in an entry that is merged from several `Put` entries."""
+"""Maximum total size of the job arguments in a log entry that combines several enqueue calls."""
 
 
 @dataclass(slots=True)
@@ -37,8 +37,8 @@ class SnapshotTransfer:
 
     Attributes:
         at_ms: The earliest time at which to send the next chunk.
-        entries: The messages with entries appended since the snapshot began, with their approximate sizes. They are
-            sent after the last chunk.
+        entries: The messages with the log entries that were appended since the snapshot began, each with its
+            approximate size. These messages are sent after the last chunk.
     """
 
     snapshot: Snapshot
@@ -72,11 +72,13 @@ class ShardLog:
     """A shard on its primary, together with the state of its replication.
 
     Attributes:
-        is_frozen: Whether another node may be the primary now. A frozen shard gets no assignments or other decisions.
-        buffered_reports: The worker and its report for each job reported while frozen. None means a returned job.
+        is_frozen: Whether the shard must not be changed, because another node may be its primary now.
+        buffered_reports: The job results that arrived while `is_frozen` was set, each with its worker. A result of None
+            means that the worker returned the job without starting it.
         is_strict: Whether a commit needs the ack of every in-sync backup. In majority mode, this ensures that one side
             of a network partition never starts a job that the other side does not know about.
-        on_append: An observer of each new entry and its index. A `Put` can still grow until `seal` is called.
+        on_append: A callback that receives each new log entry and its index. Jobs can still be added to a `Put` entry
+            until `seal` is called.
     """
 
     __slots__ = (
@@ -127,7 +129,10 @@ class ShardLog:
 
     @property
     def primary(self) -> Incarnation:
-        """The primary's incarnation in the shard's id. After a rejoin, `shard.primary` changes before this does."""
+        """The incarnation of the primary, as recorded in the shard's id.
+
+        After the node has rejoined, `shard.primary` changes first, and this value changes only when the shard resumes.
+        """
         return self.id.primary
 
     @primary.setter
@@ -136,7 +141,11 @@ class ShardLog:
 
     @property
     def term(self) -> int:
-        """The term in the shard's id. It grows with each new owner, or each time a node hands off its own shard."""
+        """The term in the shard's id.
+
+        The term of the delayed queue increases with each new owner. The term of a node's own shard increases each time
+        the node hands that shard off.
+        """
         return self.id.term
 
     @term.setter
@@ -167,9 +176,10 @@ class ShardLog:
             self.on_append(self.shard.last_index, entry)
 
     def _merge_put(self, last_put: Put, entry: Put) -> bool:
-        """Merge `entry` into the last entry if both have the same header and timestamps, and return whether it fit.
+        """Try to add the jobs of `entry` to the last log entry, `last_put`, and return whether that was possible.
 
-        A hundred enqueue calls in one loop iteration thus produce a single entry.
+        Both entries must have the same header and timestamps, and the result must not be too large. So a hundred
+        enqueue calls in one loop iteration produce a single log entry.
         """
         if (
             last_put.header is not entry.header
@@ -190,19 +200,24 @@ class ShardLog:
         return True
 
     def seal(self) -> None:
-        """Prevent further merges into the last entry, because it is about to be sent or written."""
+        """Prevent more jobs from being added to the last log entry, because the entry is about to be
+        sent or written.
+        """
         self._open_put = None
 
     def enable_journal(self) -> None:
-        """Pass all later entries to the journal, and commit them only once the journal has them."""
+        """Write all later log entries to the journal.
+
+        An entry then counts as committed only when the journal has it.
+        """
         self.seal()
         self.journaled_index = self.shard.last_index
         self.shard.is_journaled = True
 
     def commit_index(self, replica_count: int) -> int:
-        """Return the index of the last entry that the journal and `replica_count` backups have.
+        """Return the index of the last log entry that is stored in the journal and on `replica_count` backups.
 
-        If the cluster has fewer possible backups than `replica_count`, all of them are enough.
+        If the cluster has fewer than `replica_count` other members, the entry must be stored on all of those members.
         """
         needed = replica_count if replica_count < self.peer_count else self.peer_count
         journaled_index = None if self.journal_is_late else self.journaled_index
@@ -219,9 +234,10 @@ class ShardLog:
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
     def only_backup(self, replica_count: int) -> Incarnation | None:
-        """Return the backup if a commit with `replica_count` replicas depends on exactly one, and None otherwise.
+        """Return the shard's only backup, if committing with `replica_count` replicas depends on that backup alone.
 
-        Work that is sent to that backup need not wait for the commit, because the backup has the entries first.
+        Otherwise return None. A job can be sent to that backup before the commit, because the job's log entry arrives
+        first.
         """
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
@@ -230,14 +246,20 @@ class ShardLog:
         return incarnation if is_complete and not self.is_strict else None
 
     def when_committed(self, replica_count: int, callback: Callable[[], None]) -> None:
-        """Call `callback` once all current entries are committed: immediately, or later from `release_committed`."""
+        """Call `callback` as soon as all current log entries are committed with `replica_count` replicas.
+
+        The call happens either immediately, or later from `release_committed`.
+        """
         if self.is_committed(replica_count):
             callback()
         else:
             self.add_commit_waiter(replica_count, callback)
 
     def add_commit_waiter(self, replica_count: int, callback: Callable[[], None]) -> None:
-        """Register `callback` like `when_committed`, for a caller that knows that the log is not committed yet."""
+        """Call `callback` later, when all current log entries are committed.
+
+        Use this instead of `when_committed` if the entries are known to be uncommitted.
+        """
         if replica_count not in self.commit_waiters:
             self.shard.requested_replica_counts.add(replica_count)
             self.commit_waiters[replica_count] = deque()
@@ -248,7 +270,10 @@ class ShardLog:
         return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index
 
     def release_committed(self) -> bool:
-        """Release the jobs and run the callbacks whose entries are committed. Return whether there were any."""
+        """Queue the jobs and run the callbacks that were waiting for log entries which are now committed.
+
+        Return whether any job or callback was released.
+        """
         has_progressed = bool(self.shard.uncommitted.queues) and self.shard.release_committed(self.commit_index)
         for replica_count in list(self.commit_waiters) if self.commit_waiters else ():
             commit_waiters, index = self.commit_waiters[replica_count], self.commit_index(replica_count)
@@ -260,14 +285,16 @@ class ShardLog:
         return has_progressed
 
     def release_all(self) -> None:
-        """Run all waiting callbacks, because another primary now has the whole shard."""
+        """Run all callbacks that are waiting for a commit, because another primary now has the whole shard."""
         for commit_waiters in self.commit_waiters.values():
             while commit_waiters:
                 commit_waiters.popleft()[1]()
 
 
 class LocalShards:
-    """The shards of which this node is the primary: its own shard and, while it is the owner, the delayed shard.
+    """The shards of which this node is the primary.
+
+    These are the node's own shard of jobs and, if the node is the elected leader, the shard of the delayed queue.
 
     Attributes:
         logs: The one or two logs, stored as a tuple because they are iterated many times per job.
@@ -285,13 +312,13 @@ class LocalShards:
         self._limits: Mapping[str, LimitSpec] = {}
 
     def set_paused(self, is_paused: IsPaused | None, tasks: Collection[str]) -> None:
-        """Set the rule that pauses individual jobs of `tasks`, for current and future shards."""
+        """Set the function that decides which jobs of `tasks` are paused. It applies to current and future shards."""
         previous, self._pause = self._pause, (is_paused, tasks)
         for log in self:
             log.shard.set_paused(is_paused, {*previous[1], *tasks})
 
     def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Set the current definitions of the limits, by name, for current and future shards."""
+        """Set the concurrency limits and rate limits, by name. They apply to current and future shards."""
         self._limits = limits
         for log in self:
             log.shard.set_limits(limits)
@@ -318,12 +345,15 @@ class LocalShards:
         return iter(self.logs)
 
     def prepare(self, log: ShardLog) -> None:
-        """Enable journaling for a log that receives entries before it is activated."""
+        """Enable the journal for a new shard that receives log entries before it is passed to `activate`."""
         if self._has_journal:
             log.enable_journal()
 
     def activate(self, log: ShardLog) -> ShardLog:
-        """Make `log` one of this node's shards, replacing the shard with the same name, and return it."""
+        """Start serving the shard `log`, and return it.
+
+        It replaces this node's current shard of the same kind, if any.
+        """
         if log.name == "own":
             self.own = log
         else:
@@ -339,18 +369,18 @@ class LocalShards:
         return log
 
     def drop_delayed(self) -> None:
-        """Remove the delayed shard, because another member is now the owner."""
+        """Remove the shard of the delayed queue from this node, because another member now owns that queue."""
         self.delayed, self.logs = None, (self.own,)
 
     def get(self, shard_id: ShardId) -> ShardLog | None:
-        """Return the log of a shard if this node is its primary, even if the shard is frozen."""
+        """Return the log of a shard if this node is its primary, even while the shard is suspended for a failover."""
         for log in self.logs:
             if log.id == shard_id:
                 return log
         return None
 
     def get_active(self, shard_id: ShardId) -> ShardLog | None:
-        """Return the log of a shard if this node is its primary and the shard is not frozen."""
+        """Return the log of a shard if this node is its primary and may change the shard now. Otherwise return None."""
         for log in self.logs:
             if log.id == shard_id:
                 return None if log.is_frozen else log

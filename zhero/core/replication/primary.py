@@ -1,12 +1,12 @@
 """The primary's side of replication: choosing backups, and sending them snapshots and log entries.
 
-A new backup receives a snapshot and then every entry, in order, over a reliable link. Its replica is *in sync* once the
-last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per loop
-iteration, and so are acks.
+A new backup receives a snapshot and then every entry, in order, over a reliable connection. Its replica is *in sync*
+once the last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per
+loop iteration, and so are acks.
 
-The number of replicas that a commit needs falls only when a member dies or leaves. A backup that is slow, almost full
-or leaving is replaced: the primary first adds another backup, and removes the old one when the new one has caught up.
-If a full backup cannot be replaced, the primary accepts no new jobs.
+The number of replicas that a commit needs decreases only when a member dies or leaves. A backup that is slow, almost
+full or leaving is replaced: the primary first adds another backup, and removes the old one when the new one has caught
+up. If a full backup cannot be replaced, the primary accepts no new jobs.
 
 `backup.py` implements the other side.
 """
@@ -48,16 +48,19 @@ A rolling deploy may briefly leave one node alone, which needs no warning.
 SLOW_ACK_MS = 1_000
 """Time without an expected ack after which the primary adds another backup."""
 SNAPSHOT_CHUNK_FACTOR = 8
-"""Size of a snapshot chunk relative to other chunks. It is larger because new jobs wait during a snapshot."""
+"""The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`.
+
+Snapshot chunks are large so that the snapshot finishes quickly, because new jobs wait until it has finished.
+"""
 LINK_POLL_MS = 5
-"""Interval at which the primary checks whether the link to a backup can take the next snapshot chunk."""
+"""Interval at which the primary checks whether the connection to a backup has room for the next snapshot chunk."""
 
 
 class Replicator:
     """The component that keeps each of this node's shards replicated on enough backups.
 
     Args:
-        link_has_capacity: Returns whether the link to a member can take more messages.
+        link_has_capacity: Returns whether the connection to a member has room for more messages.
         orphaned_count: Returns the number of jobs without a live primary for which this node is responsible.
     """
 
@@ -113,10 +116,10 @@ class Replicator:
     # --- choosing backups ---------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> bool:
-        """Choose backups, send snapshots and entries, and release the work that is committed.
+        """Choose backups, send them snapshots and log entries, and release the jobs and replies that are now committed.
 
         Returns:
-            Whether any work was released.
+            Whether any job or reply was released.
         """
         has_progressed = False
         self._chosen_at_ms = now_ms
@@ -167,7 +170,7 @@ class Replicator:
         return max([self._limits.backups, *log.shard.requested_replica_counts])
 
     def _has_slow_backup(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
-        """Return whether a backup is late with an ack and no extra backup has been added yet."""
+        """Return whether a backup's acknowledgement is overdue, and the shard does not have an extra backup yet."""
         if not 0 < len(log.backups) <= wanted:
             return False
         for backup in log.backups.values():
@@ -185,7 +188,10 @@ class Replicator:
         return found
 
     def _can_replace_full(self, log: ShardLog, wanted: int) -> bool:
-        """Return whether a backup is full, another member has space, and no extra backup has been added yet."""
+        """Return whether a backup whose job storage is full can be replaced now.
+
+        This requires that another member has space, and that the shard does not have an extra backup yet.
+        """
         if not 0 < len(log.backups) <= wanted or not self._backups_where(log, _is_full):
             return False
         return any(
@@ -196,7 +202,7 @@ class Replicator:
         )
 
     def _replace_leaving(self, log: ShardLog, now_ms: int) -> None:
-        """Add backups until the shard has enough of them among the members that are not leaving."""
+        """Add backups until the shard has enough backups that are not leaving the cluster."""
         staying = [member for member in self._candidates(log) if not member.is_leaving]
         missing = min(self._wanted_count(log), len(staying))
         missing -= sum(member.incarnation in log.backups for member in staying)
@@ -206,14 +212,19 @@ class Replicator:
                 missing -= 1
 
     def full_backup_name(self, log: ShardLog) -> str:
-        """Return the name of a backup that is full and cannot be replaced, or an empty string."""
+        """Return the name of a backup whose job storage is full and that no member can replace, or else an empty
+        string.
+        """
         full = self._backups_where(log, _is_full)
         if not full or len(log.backups) > min(self._wanted_count(log), log.peer_count):
             return ""  # a replacement has already been added
         return "" if self._can_replace_full(log, len(log.backups)) else self._member_list.name_of(full[0])
 
     def _remove_surplus(self, log: ShardLog, wanted: int, now_ms: int) -> None:
-        """Remove one surplus backup once the others have caught up. Prefer one that is leaving, full or behind."""
+        """Remove one backup that the shard no longer needs, as soon as the remaining backups have caught up.
+
+        A backup that is leaving, full or behind is removed first.
+        """
         backups = log.backups
         leaving, full = self._backups_where(log, _is_leaving), self._backups_where(log, _is_full)
         surplus = max(
@@ -237,7 +248,9 @@ class Replicator:
             self._send_backup_list(log)
 
     def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
-        """Return whether enough of the backups that are staying have everything that `leaving_member` has."""
+        """Return whether the backup `leaving_member` can leave, because enough remaining backups have all
+        of its data.
+        """
         acked_index = max(0, log.backups[leaving_member].acked_index)
         staying = [member.incarnation for member in self._member_list.peers if not member.is_leaving]
         staying_backups = [state for incarnation in staying if (state := log.backups.get(incarnation)) is not None]
@@ -249,14 +262,17 @@ class Replicator:
         return caught_up >= min(self._wanted_count(log), len(staying))
 
     def _release_leaving(self, log: ShardLog, leaving_member: Incarnation) -> None:
-        """Notify a leaving backup once it is no longer needed. It keeps receiving entries until it has left."""
+        """Notify a backup that wants to leave as soon as it is no longer needed.
+
+        The backup keeps receiving log entries until it has left.
+        """
         backup = log.backups.get(leaving_member)
         if backup is not None and not backup.is_spare and self._is_spare(log, leaving_member):
             backup.is_spare = True
             self._send_backup_list(log)
 
     def _is_reachable(self, incarnation: Incarnation, backup: BackupState, now_ms: int) -> bool:
-        """Return whether a backup is merely slow, and not possibly behind a network partition.
+        """Return whether a backup is known to be reachable, even if it is slow.
 
         An unreachable backup must not be removed, because it could take over the shard from its replica.
         """
@@ -265,10 +281,10 @@ class Replicator:
         return has_heartbeat or self._majority.has_replied_since(incarnation, backup.ack_due_since_ms)
 
     def _candidates(self, log: ShardLog) -> list[Member]:
-        """Return the peers in order of preference as backups of a shard.
+        """Return the other members, ordered by how suitable they are as backups of a shard.
 
-        The delayed shard prefers the oldest members, which are the next owners. A node's own shard prefers other hosts,
-        and then uses rendezvous hashing.
+        For the delayed queue, the oldest members come first, because they would become its next owners. For a node's
+        own shard, members on other hosts come first, and rendezvous hashing decides the rest of the order.
         """
         members = self._member_list.peers
         if log.name == "delayed":
@@ -311,7 +327,10 @@ class Replicator:
         log.snapshots.append(snapshot)
 
     def _send_snapshots(self, log: ShardLog, now_ms: int) -> None:
-        """Send the next snapshot chunk to each backup that needs one. A small shard is sent all at once."""
+        """Send the next snapshot chunk to each backup that is receiving a snapshot.
+
+        A small shard is sent all at once.
+        """
         for incarnation, backup in list(log.backups.items()):
             state = backup.transfer
             if state is not None and state.snapshot.is_invalid:
@@ -342,7 +361,7 @@ class Replicator:
         backup.transfer = None
 
     def _send_results(self, log: ShardLog) -> None:
-        """Send the next chunk of stored results to each backup that has acknowledged the previous one."""
+        """Send the next chunk of job results to each new backup that has acknowledged the previous chunk."""
         for incarnation, backup in log.backups.items():
             if backup.result_chunks is not None and not backup.awaits_chunk_ack:
                 chunk = next(backup.result_chunks, None)
@@ -409,7 +428,7 @@ class Replicator:
     # --- status -------------------------------------------------------------------------------------------------------
 
     def degraded_count(self) -> int:
-        """Count the jobs with fewer replicas than configured. The count is 0 on a node that has always been alone."""
+        """Count the jobs that have fewer replicas than configured. Return 0 if this node has never had a peer."""
         if not self._member_list.others and not self._member_list.departed:
             return 0
         return sum(self._under_replicated_count(log) for log in self._shards) + self._orphaned_count()
@@ -421,7 +440,9 @@ class Replicator:
         return len(log.shard) if missing > 0 else 0
 
     def report_degraded(self, now_ms: int) -> None:
-        """Emit `Degraded` once when jobs have been under-replicated for a while, and again when that ends."""
+        """Emit a `Degraded` event when jobs have had too few replicas for a while, and another when
+        the problem ends.
+        """
         degraded = self.degraded_count()
         if bool(degraded) is bool(self._reported_degraded):
             self._degraded_since_ms = None
@@ -435,12 +456,16 @@ class Replicator:
 
     @property
     def is_steady(self) -> bool:
-        """Whether every shard has all its backups in sync, and no `Degraded` event is pending or in effect."""
+        """Whether all backups of all local shards are in sync, and no shortage of replicas is being
+        reported or timed.
+        """
         is_reported = not self._reported_degraded and self._degraded_since_ms is None
         return is_reported and not self.is_closed and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
-        """Return whether a shard has enough backups, all are complete, and none needs to be replaced."""
+        """Return whether a shard has enough backups, all of them have a complete replica, and no backup must be
+        replaced.
+        """
         backups = log.backups
         if (
             len(backups) != min(self._wanted_count(log), log.peer_count)
@@ -456,7 +481,10 @@ class Replicator:
         return not (is_under_replicated or self._backups_where(log, _is_leaving) or self._backups_where(log, _is_full))
 
     def deadline_ms(self) -> int | None:
-        """Return when a snapshot chunk is due, a backup becomes slow or `Degraded` is due, whichever is first."""
+        """Return the next time at which the replicator has work, or None.
+
+        The work is to send a snapshot chunk, to react to an overdue acknowledgement, or to emit a `Degraded` event.
+        """
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + DEGRADED_REPORT_MS
         for log in self._shards.logs:
             if self.is_closed or log.primary != self._member_list.local.incarnation:
@@ -478,13 +506,13 @@ class Replicator:
             for incarnation, backup in log.backups.items():
                 if incarnation not in self._member_list or backup.acked_index > log.last_index:
                     raise Bug(
-                        f"invalid backup {incarnation} of {log.id}: acked={backup.acked_index} "
-                        f"last_index={log.last_index}"
+                        f"backup {incarnation} of shard {log.id} is not a member or is ahead of the log: "
+                        f"acked={backup.acked_index} last_index={log.last_index}"
                     )
 
 
 def _is_full(member: Member) -> bool:
-    """Return whether a member has almost reached its limit of stored jobs."""
+    """Return whether a member's job storage is almost full."""
     return member.full_percent > FULL_PERCENT
 
 
