@@ -11,7 +11,7 @@ from tests.mutations.scenarios import BLOCKED_LOOPS
 from zhero.sim.simulation import Simulation
 
 KNOWN_FAILURE = pytest.mark.xfail(
-    reason="two owners for a moment: see docs/internals/faults.md, what does not hold yet", strict=False
+    reason="two owners for a moment: see docs/internals/faults.md, Known defects", strict=False
 )
 
 

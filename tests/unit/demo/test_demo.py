@@ -227,9 +227,9 @@ def evaluate_with(**other: Any) -> DemoEvaluation:
     arguments: dict[str, Any] = {
         "accepted": ["a.py", "b.py"],
         "results": BOTH,
-        "rang": True,
+        "has_delayed_result": True,
         "entries": [*run_entries("web-1", "b.py", 1.0, 1.5), *run_entries("web-2", "a.py", 1.0, 2.0)],
-        "by_loop": BOTH,
+        "reference": BOTH,
         "kills": [],
         "nodes": 3,
         **other,
@@ -253,7 +253,7 @@ def test_job_without_a_result_is_lost_and_unequal() -> None:
 
 
 def test_delayed_job_that_never_ran_is_lost() -> None:
-    evaluation = evaluate_with(rang=False)
+    evaluation = evaluate_with(has_delayed_result=False)
     assert evaluation.result_line == "lost=1 equal=yes nodes=3 killed=0"
     assert evaluation.problems == ("1 jobs were accepted but returned no result: the delayed job",)
 
@@ -300,7 +300,7 @@ def test_repeat_that_no_kill_explains_is_a_problem(killed: list[str]) -> None:
 
 
 def test_known_problems_fail_the_evaluation() -> None:
-    evaluation = evaluate_with(troubles=["web-2 has ended by itself"])
+    evaluation = evaluate_with(known_problems=["web-2 has ended by itself"])
     assert not evaluation.passed
     assert evaluation.problems == ("web-2 has ended by itself",)
 
@@ -478,9 +478,9 @@ def make_snapshot(**other: Any) -> DemoSnapshot:
         silent=("web-1",),
     )
     arguments: dict[str, Any] = {
-        "after_s": 12.34,
+        "elapsed_s": 12.34,
         "view": view,
-        "ended": 7,
+        "finished": 7,
         "total": 10,
         "shares": {"web-0": 1, "web-2": 5, "web-1": 2},
         "killed": {"web-0", "web-1"},
@@ -503,14 +503,14 @@ def test_snapshot_lists_current_and_former_members() -> None:
 
 
 def test_empty_snapshot_shows_that_it_is_waiting() -> None:
-    empty = make_snapshot(view=None, shares={}, killed=(), ended=0)
+    empty = make_snapshot(view=None, shares={}, killed=(), finished=0)
     assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the first status"
 
 
 def test_plain_screen_prints_one_snapshot_per_second(capsys: pytest.CaptureFixture[str]) -> None:
     with screen.PlainScreen().live() as show:
-        for after_s in (0.1, 0.5, 1.0, 1.2, 1.9, 3.0):
-            show(make_snapshot(elapsed_s=after_s))
+        for elapsed_s in (0.1, 0.5, 1.0, 1.2, 1.9, 3.0):
+            show(make_snapshot(elapsed_s=elapsed_s))
     lines = capsys.readouterr().out.splitlines()
     assert [line.split(" s ")[0].strip() for line in lines] == ["0.1", "1.2", "3.0"]
 

@@ -95,7 +95,7 @@ def test_child_process_applies_retry_on() -> None:
     source = in_a_process.handler(None).source
     assert source is not None
     ending = call_task(find_function(source), b"\x81\xa5which\xa5other", 1000)
-    assert getattr(ending, "then", None) == "dead"
+    assert getattr(ending, "action", None) == "dead"
 
 
 def test_discard_records_the_traceback_of_its_cause() -> None:

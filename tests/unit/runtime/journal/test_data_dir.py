@@ -153,7 +153,7 @@ def test_directory_created_on_full_disk_is_usable_later(tmp_path: Path, monkeypa
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "write_atomically", full)
+        patch.setattr(os, "replace", full)
         with pytest.raises(DataDirInvalid, match=r"can't use .* No space left"):
             DataDir(tmp_path)
     assert [file.name for file in tmp_path.iterdir()] == ["lock"]
