@@ -1,1 +1,1 @@
-"""Task definitions, job handles, and the code that turns an enqueue into a request to the cluster."""
+"""Task definitions, job handles, and the code that turns an enqueue call into a request to the cluster."""

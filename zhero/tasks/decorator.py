@@ -35,31 +35,34 @@ DICT_FORM_FIELDS = ("name", "description", "scope", "frequency", "run")
 
 
 class ParamsFunction(Protocol[C_co]):
-    """A function that takes all arguments as one dict."""
+    """The type of a task function with the signature `(params)`, which receives all job arguments as one dict."""
 
     def __call__(self, params: dict[str, Any]) -> C_co: ...
 
 
 class ApiParamsFunction(Protocol[C_co]):
-    """A function that takes the node, and then all arguments as one dict."""
+    """The type of a task function with the signature `(api, params)`: the node, and all job arguments as one dict."""
 
     def __call__(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
 
 class ApiFunction(Protocol[P, C_co]):
-    """A function that takes the node, and then named parameters."""
+    """The type of a task function whose first parameter, `api`, receives the node. Named parameters follow it."""
 
     def __call__(self, api: Never, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
 class MethodFunction(Protocol[P, C_co]):
-    """A method that takes `self`, and then named parameters."""
+    """The type of a task function that is a method: its first parameter is `self`, and named parameters follow it."""
 
     def __call__(_protocol, self: Any, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
 class TaskOptions(TypedDict, total=False):
-    """The decorator's options, which `Task` documents. `scope` is separate, because it changes the result type."""
+    """The keyword options of `@zhero.task`, which the `Task` class documents.
+
+    `scope` is declared separately, because its value changes the result type of the task.
+    """
 
     name: str
     description: str
@@ -93,7 +96,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class _DecoratorBase:
-    """The base of the decorator objects. It holds the options collected so far."""
+    """The base class of the `zhero.task` decorator objects. It holds the task options that were passed so far."""
 
     def __init__(self, task_options: Mapping[str, Any]) -> None:
         self._options = task_options
@@ -106,7 +109,7 @@ class _DecoratorBase:
                 f"class {function.__qualname__}: @zhero.task cannot decorate a class; subclass zhero.Task"
             )
         if isinstance(function, Task):
-            raise TaskInvalid(f"task {function.name}: already a task; apply @zhero.task only once")
+            raise TaskInvalid(f"task {function.name}: the function is already a task; apply @zhero.task only once")
         if isinstance(target, staticmethod):
             function = function.__func__
         if not callable(function) and not is_classmethod:
@@ -124,7 +127,10 @@ class _DecoratorBase:
 
 
 class BroadcastTaskDecorator(_DecoratorBase):
-    """The type of `zhero.task(scope="all", ...)`, whose tasks have an `Outcomes` as their result."""
+    """The type of the decorator `zhero.task(scope="all", ...)`.
+
+    A job of such a task runs on every node, so its result is an `Outcomes` with one entry for each node.
+    """
 
     @overload
     def __call__(self, function: ApiParamsFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], Outcomes[R]]: ...
@@ -259,7 +265,10 @@ def _from_fields(raw_fields: Mapping[str, Any]) -> Task:
 
 
 def _read_attributes(definition: object) -> dict[str, Any]:
-    """Return the task options among an object's attributes. Ignore others, unless they look like typos of options."""
+    """Return those attributes of an object that are task options.
+
+    Other attributes are ignored, but an attribute that looks like a misspelled option raises `TaskInvalid`.
+    """
     fields: dict[str, Any] = {}
     for attribute in dir(definition):
         if attribute.startswith("_"):

@@ -23,7 +23,9 @@ _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much fas
 
 @functools.lru_cache(maxsize=128)
 def _normalize_names(*fields: str) -> tuple[str, ...]:
-    """Return the snake_case names of a draft's fields. Cached, because a program reuses a few sets of names.
+    """Convert the field names that were passed to `Node.task` to snake_case.
+
+    The result is cached, because a program uses the same few sets of names many times.
 
     Raises:
         ValueError: A field is unknown, or is given in both spellings.
@@ -60,7 +62,7 @@ class Draft:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             type_name = type(fields).__name__
-            raise ParamsInvalid(f"expected a dict with the job's name and params, not a {type_name}{hint}")
+            raise ParamsInvalid(f"expected a dict with the job's `name` and `params`, not a {type_name}{hint}")
         try:
             job_fields: dict[str, Any] = dict(zip(_normalize_names(*fields), fields.values(), strict=True))
         except ValueError as error:
@@ -72,7 +74,7 @@ class Draft:
         if task is None:
             raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name))
         if params is not None and not isinstance(params, _MAPPING):
-            raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(params).__name__}")
+            raise ParamsInvalid(f"task {name}: `params` must be a dict, not a {type(params).__name__}")
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
@@ -125,5 +127,5 @@ class Draft:
             JobNotFound: The draft has not been enqueued, or the job's result has expired.
         """
         if self._job is None:
-            raise JobNotFound(f"this job of {self._task.name} has not been enqueued")
+            raise JobNotFound(f"this job of task {self._task.name} has not been enqueued, so it cannot be cancelled")
         return await self._job.cancel()

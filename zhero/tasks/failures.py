@@ -1,7 +1,7 @@
 """The `retry_on` and `discard_on` options, which decide whether a failed job may run again.
 
-An exception is classified where it is raised (on the event loop, in a thread or in a child process), because only its
-text is passed on from there.
+An exception is classified where it is raised (on the event loop, in a thread or in a child process), because later code
+receives only the exception's text and not its class.
 """
 
 from __future__ import annotations

@@ -55,7 +55,10 @@ class FlowStep:
         return f"<step {self.place + 1} of {self.flow!r}: {self.task}>"
 
     def __iter__(self) -> NoReturn:
-        raise TypeError(f"{self!r} has no result yet: use `flow.map(task, step)` to run a task for each element")
+        raise TypeError(
+            f"{self!r} has no result yet, so you cannot iterate over it: use `flow.map(task, step)` to run a task for "
+            "each element"
+        )
 
     def then(self, *steps: Any) -> None:
         """Make the given steps start only after this step, without passing them its result.
@@ -128,7 +131,10 @@ class Flow:
         return f"<Flow {self.name!r}>"
 
     def on(self, node: Channel) -> Self:
-        """Return a copy of the workflow that is enqueued through the given node or client. Both share their steps."""
+        """Return a copy of the workflow that is enqueued through the given node or client.
+
+        The copy and the original share one list of steps, so a step that is added to either appears in both.
+        """
         clone = object.__new__(type(self))
         clone.__dict__.update(self.__dict__)
         clone._hub = node
@@ -207,11 +213,15 @@ class Flow:
         elif not items and len(results) == 1:
             (each,) = results
         else:
-            raise ParamsInvalid(f"task {name}: flow.map takes exactly one list, and runs a job for each element")
+            raise ParamsInvalid(
+                f"task {name}: flow.map takes exactly one list, and runs a job for each element of that list"
+            )
         if items and not _steps_in(items[0]):
             raise ParamsInvalid(
-                f"task {name}: flow.map takes a value returned by flow.add; for an existing list, write "
-                f"[flow.add({name}, item) for item in items], which other steps receive as a list of results"
+                f"task {name}: flow.map takes a value returned by flow.add, not an ordinary list. For an ordinary "
+                "list, write "
+                f"[flow.add({name}, item) for item in items]; a step that is given these values receives a list of "
+                "their results"
             )
         return self._add(task, items, kwargs, each, retries, "succeeded")
 
@@ -292,7 +302,8 @@ class Flow:
         """Enqueue the workflow without waiting for the cluster to accept it. Safe to call from any thread.
 
         Returns:
-            A handle to the job that represents the workflow. Its `wait_accepted` raises any later refusal.
+            A handle to the job that represents the workflow. If the cluster refuses the workflow later, the handle's
+            `wait_accepted` raises the error.
         """
         node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
         call = self._build_enqueue(node)
@@ -332,7 +343,9 @@ class Flow:
         )
 
     def _topological_order(self) -> Iterator[int]:
-        """Yield the step indexes so that each follows its dependencies, and otherwise in the order of addition.
+        """Yield the indexes of the steps, so that each step comes after the steps that it depends on.
+
+        Steps that do not depend on one another keep the order in which they were added.
 
         Raises:
             ParamsInvalid: The dependencies form a cycle.
@@ -359,7 +372,10 @@ class Flow:
 
 
 def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
-    """Return the steps that an argument refers to and whether they form a list, or None for a plain value."""
+    """Return the workflow steps that a task argument contains, and whether the argument is a list of steps.
+
+    Return None if the argument is an ordinary value.
+    """
     if isinstance(value, FlowStep):
         return [value], False
     if not isinstance(value, list | tuple):

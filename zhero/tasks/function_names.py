@@ -1,4 +1,4 @@
-"""How processes recognize a function: by its importable name, and by its source file and code.
+"""Identification of a task's function across processes: by its importable name, and by its source file and code.
 
 A module that runs as the program, or is loaded by path, gets the name under which the project would import it. That
 name still depends on how the process was started, so the cluster compares file name and code (`identify_code`).
@@ -49,7 +49,10 @@ def identify_code(function: object) -> tuple[str, str]:
 
 
 def _canonical(value: object) -> str:
-    """Describe compiled code without its location, and independently of the hash seed."""
+    """Return a text that describes a code object or a constant, for hashing.
+
+    The text does not depend on the file name, the line numbers or Python's hash seed.
+    """
     if isinstance(value, CodeType):
         constants = [_canonical(constant) for constant in value.co_consts]
         return f"{value.co_code!r} {value.co_names} {value.co_varnames} {constants}"

@@ -93,7 +93,10 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return cast("C_co", self._function(*args, **kwargs))
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickle the task by name, like a function. The node chosen with `on` is dropped: it cannot be pickled."""
+        """Pickle the task by name, like a function.
+
+        A node that was chosen with `Task.on` cannot be pickled, so the unpickled task is not bound to it.
+        """
         if self._original is not None:
             return self._with_job_options, (self._original, replace(self._job_options, around=()))
         if inspect.ismethod(self._function):
@@ -168,7 +171,10 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
 
 
 class _UnboundMethodSignature(Signature):
-    """The signature of an unbound method task. Every use raises `TaskInvalid` with instructions."""
+    """A placeholder signature for a decorated method that is not bound to an object.
+
+    Such a task cannot be enqueued or run, so the methods of this class raise a `TaskInvalid` that explains the fix.
+    """
 
     __slots__ = ("_message",)
 
@@ -177,7 +183,8 @@ class _UnboundMethodSignature(Signature):
         owner, _, name = method.rpartition(".")
         self._message = (
             f"task {task}: {method} is a method and needs an object: create one, as in `obj = {owner}(...)`, and use "
-            f"`obj.{name}`, also in the node's tasks (for a classmethod, put @zhero.task above @classmethod)"
+            f"`obj.{name}` both to enqueue and in the node's list of tasks (for a classmethod, put @zhero.task above "
+            "@classmethod)"
         )
 
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:

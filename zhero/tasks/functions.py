@@ -30,7 +30,7 @@ from ..core.lazy_dataclass import dataclass
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _RECEIVERS = frozenset({"self", "cls", "_self", "_cls", "this", "_"})
-"""Names that identify the first parameter of a method as its receiver."""
+"""The names, such as `self` and `cls`, that mark a function as a method if its first parameter has one of them."""
 
 AnyFunction = Callable[..., Any]
 
@@ -75,7 +75,7 @@ def parameters_of(function: AnyFunction) -> ParameterList:
 
 
 def is_coroutine_function(function: AnyFunction) -> bool:
-    """Return whether the outermost callable is declared or marked as a coroutine function."""
+    """Return whether a callable is declared or marked as a coroutine function, ignoring any function that it wraps."""
     call_method = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
     return _is_marked(function) or _is_marked(call_method)
 
@@ -93,12 +93,15 @@ def is_generator_function(function: AnyFunction) -> bool:
 
 
 def summary_of(function: AnyFunction) -> str:
-    """Return the first line of the docstring. For a `partial`, use the docstring of its function."""
+    """Return the first line of a function's docstring. For a `functools.partial`, use the function that it wraps."""
     return (inspect.getdoc(_without_partial(function)) or "").partition("\n")[0]
 
 
 def code_of(function: AnyFunction) -> AnyFunction:
-    """Return the function whose code a call runs: the function of a `partial`, or the `__call__` of an object."""
+    """Return the plain function that is executed when a callable is called.
+
+    For a `functools.partial`, that is the wrapped function. For a callable object, it is the `__call__` method.
+    """
     function = _without_partial(function)
     if not hasattr(function, "__code__"):
         return type(function).__call__
@@ -106,7 +109,7 @@ def code_of(function: AnyFunction) -> AnyFunction:
 
 
 def is_method(function: AnyFunction) -> bool:
-    """Return whether the function is an unbound method: defined in a class, with a receiver as its first parameter."""
+    """Return whether a function is an unbound method: it is defined in a class, and takes `self` or `cls` first."""
     owner = getattr(function, "__qualname__", "").rpartition(".")[0]
     if not owner or owner.endswith("<locals>") or inspect.ismethod(function):
         return False
@@ -183,7 +186,7 @@ class _DecoratorEffect:
 
 
 class _WrapperAnalyzer:
-    """An analyzer of the syntax tree of a decorator's wrapper function."""
+    """An analyzer that finds out, from the syntax tree, how a decorator's wrapper function changes the arguments."""
 
     def __init__(
         self,

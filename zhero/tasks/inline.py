@@ -16,7 +16,7 @@ from ..runtime.execution.context import INLINE, Context, RunningJob
 
 
 def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:
-    """Call a task's function as the first attempt of a job that was never queued."""
+    """Call a task's function directly, so that `zhero.current()` describes the call as the first attempt of a job."""
     job = IdSource(int.from_bytes(os.urandom(8))).take()
     now_ms = time.time_ns() // 1_000_000
     running = RunningJob(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
@@ -41,7 +41,7 @@ def _current(context: Context) -> Generator[None]:
 
 
 def _save(running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
-    """Keep a checkpoint in memory for the rest of this call."""
+    """Store a checkpoint of a task that runs without a queue. It is kept in memory until the task returns."""
     running.run.checkpoint = state
     saved: concurrent.futures.Future[str] = concurrent.futures.Future()
     saved.set_result("")

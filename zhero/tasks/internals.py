@@ -1,4 +1,4 @@
-"""The internal half of `Task`: its state, the conversion of arguments, and the handler that executors run.
+"""The internal base class of `Task`, which holds a task's state, converts its arguments and builds its handler.
 
 Applications do not use this module. The public API is in `task.py`.
 """
@@ -38,10 +38,11 @@ from .unique import with_defaults
 
 
 def internals(task: TaskInternals) -> TaskInternals:
-    """Return the object that holds a task's state, on which zhero calls the methods of `TaskInternals`.
+    """Return the object that holds the internal state of a task.
 
-    An instance of a user's subclass may define any attribute, so its state lives in a separate, plain `Task`.
-    A task made from a function holds its own state.
+    A user's subclass of `Task` may define attributes with any name. To avoid conflicts, the state of such a task is
+    stored in a separate `Task` object. A task that was made from a function holds its own state, and is returned
+    itself.
     """
     return task.__zhero__ or task
 
@@ -90,12 +91,15 @@ class TaskInternals:
 
     @_OverridableProperty
     def definition(self) -> TaskDefinition:
-        """The parsed options. Only copies made by `options` and `on` share this object."""
+        """The parsed options of the task.
+
+        The object is shared only with the copies of the task that `Task.options` and `Task.on` make.
+        """
         return internals(self)._definition
 
     @_OverridableProperty
     def job_options(self) -> JobOptions:
-        """The options for the jobs of this task, including those set with `options`."""
+        """The options for the jobs of this task, including the options that were set with `Task.options`."""
         return internals(self)._job_options
 
     @_OverridableProperty
@@ -104,7 +108,7 @@ class TaskInternals:
         return is_coroutine_function(internals(self)._function)
 
     def params_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Bind the arguments of a call to parameter names, and convert their values to plain data.
+        """Bind the arguments of a call to parameter names, and convert their values to types that can be serialized.
 
         Raises:
             ParamsInvalid: The arguments do not match the function.
@@ -113,7 +117,8 @@ class TaskInternals:
         return task._signature.params_of(task.name, args, dict(kwargs))
 
     def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Check a dict of arguments against the function, and convert its values to plain data.
+        """Check a dict of arguments against the task's function, and convert the values to types that can be
+        serialized.
 
         Raises:
             ParamsInvalid: The arguments do not match the function.
@@ -124,7 +129,9 @@ class TaskInternals:
         return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Check the arguments of several jobs against the function, and convert their values to plain data."""
+        """Check the arguments of several jobs against the task's function, and convert the values to serializable
+        types.
+        """
         task = internals(self)
         return task._signature.dump_batch(task.name, batch)
 
@@ -138,7 +145,7 @@ class TaskInternals:
         return task._signature.bind(task.name, args, dict(kwargs))
 
     def sent_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Convert argument values to plain data, without checking that all required arguments are present.
+        """Convert argument values to serializable types, without checking that all required arguments are present.
 
         Raises:
             ParamsInvalid: A value does not match its annotation.
@@ -161,7 +168,7 @@ class TaskInternals:
         return name
 
     def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Check the arguments that select the jobs to pause, and convert their values to plain data.
+        """Check the argument values with which `pause` selects jobs, and convert them to serializable types.
 
         Raises:
             ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
@@ -185,18 +192,22 @@ class TaskInternals:
         hidden = next((name for name in params if name in task._definition.spec.sensitive), None)
         if hidden is not None:
             raise ParamsInvalid(
-                f"task {task.name}: {hidden} is sensitive, and the arguments of {shown} are displayed: remove it"
+                f"task {task.name}: {hidden} is sensitive, but the arguments of {shown} are visible to operators: "
+                "remove that argument"
             )
 
     def described_params(self) -> dict[str, tuple[str, str | None]]:
-        """Return the annotation and the default of each parameter as display text. A default of None means required."""
+        """Return the annotation and the default value of each parameter as text, for display.
+
+        The default is None for a required parameter.
+        """
         task = internals(self)
         hidden = task._definition.spec.sensitive
         described = task._signature.adapter.describe_params().items()
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Return `params` together with the command-line values in `texts`, parsed by the function's annotations."""
+        """Parse the command-line values in `texts` by their annotated types, and add them to a copy of `params`."""
         task = internals(self)
         return task._signature.read_typed(task.name, params, texts)
 
@@ -241,13 +252,13 @@ class TaskInternals:
         )
 
     def is_same(self, other: TaskInternals) -> bool:
-        """Return whether both objects are the same task, counting copies made by `options` or `on`."""
+        """Return whether `other` is this task, or a copy of it that `Task.options` or `Task.on` made."""
         task = internals(self)
         other = internals(other)
         return task._definition is other._definition and task._function == other._function
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state to pickle: the instance attributes and job options, which the class cannot recreate."""
+        """Return the state to pickle: instance attributes and job options. The rest is rebuilt from the class."""
         attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
         return {**attributes, "__zhero__": internals(self)._job_options}
 
@@ -300,7 +311,8 @@ class TaskInternals:
         unsendable_type = self._signature.adapter.unserializable_result_type()
         if unsendable_type is not None:
             LOG.warning(
-                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data",
+                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data, "
+                "such as a dict",
                 label,
                 unsendable_type,
             )
@@ -321,7 +333,10 @@ class TaskInternals:
         except ValueError as error:
             raise ParamsInvalid(f"task {self.name}: unique={value!r}: {error}") from None
         if self._definition.spec.is_periodic:
-            raise ParamsInvalid(f"task {self.name}: a periodic task already has only one pending run: remove unique")
+            raise ParamsInvalid(
+                f"task {self.name}: a periodic task already has only one pending run, so it needs no deduplication: "
+                "remove `unique`"
+            )
         return with_defaults(rule, self._signature)
 
     def _resolve_executor(self, executor: Executor, label: str) -> Literal["async", "thread", "process"]:
@@ -330,15 +345,19 @@ class TaskInternals:
             return "async" if self.is_async else "thread"
         if executor == "async" and not wraps_coroutine_function(self._function):
             raise TaskInvalid(
-                f"{label}: a plain function would block the event loop; use 'thread', or write `async def`"
+                f"{label}: a plain function would block the event loop; use executor='thread', or write `async def`"
             )
         if executor == "thread" and self.is_async:
             raise TaskInvalid(
-                f"{label}: a coroutine function cannot run in a thread; use 'async' or 'process', or write `def`"
+                f"{label}: a coroutine function cannot run in a thread; use executor='async' or 'process', or write "
+                "`def`"
             )
         if executor == "process":
             if self._signature.takes_api:
-                raise TaskInvalid(f"{label}: a child process has no node, so the function cannot take api")
+                raise TaskInvalid(
+                    f"{label}: a child process has no node, so the function cannot take the parameter `api`, which "
+                    "receives the node"
+                )
             if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
                 raise TaskInvalid(
                     f"{label}: a child process must import the task: define it at the top level of a module"
@@ -346,7 +365,10 @@ class TaskInternals:
         return executor
 
     def _attach(self, instance: TaskInternals) -> None:
-        """Hold the state of an instance of a subclass, and make the instance's `run` check and copy its arguments."""
+        """Make this object hold the internal state of `instance`, which is an instance of a user's `Task` subclass.
+
+        Also replace the instance's `run` method with a version that checks and copies its arguments first.
+        """
         self._instance = instance
         instance.__dict__.update(
             __zhero__=self, run=functools.wraps(self._function)(functools.partial(self._run_inline))
@@ -381,7 +403,7 @@ class TaskInternals:
 
     @contextlib.contextmanager
     def redacting_errors(self, *batch: Mapping[str, Any]) -> Generator[None]:
-        """Redact the values of sensitive arguments from any `ParamsInvalid` that the block raises."""
+        """Return a context manager that removes sensitive argument values from any `ParamsInvalid` raised inside it."""
         task = internals(self)
         try:
             yield
@@ -422,8 +444,9 @@ class TaskInternals:
             )
         if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, which "
-                "takes `params`; decorate it with @zhero.task, or give it named parameters"
+                f"task {self.name}: executor='process': a child process can import only the plain function, not this "
+                "task, and would call it incorrectly because it "
+                "takes `params`; decorate the function with @zhero.task, or give it named parameters"
             )
         if (
             not names
@@ -431,8 +454,9 @@ class TaskInternals:
             and not isinstance(self._declaration, type)
         ):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, without "
-                "retry_on, discard_on and middleware; decorate it with @zhero.task"
+                f"task {self.name}: executor='process': a child process can import only the plain function, not this "
+                "task, so it would ignore "
+                "`retry_on`, `discard_on` and `middleware`; decorate the function with @zhero.task"
             )
         attribute = names[0] if names else self._declaration.__qualname__
         return TaskSource(self._declaration.__module__, getattr(module, "__file__", None), attribute, self.name)

@@ -1,8 +1,8 @@
 """Job handles, per-job options, and the functions that enqueue jobs.
 
 A *channel* is a node or a client: an object that accepts calls and returns their replies. This module encodes a job's
-arguments once, at the time of the call, and sends the enqueue through a channel. It turns a refusal into an exception,
-and the outcome of a job into a return value or an exception.
+arguments once, at the time of the call, and sends the enqueue request through a channel. It turns a refusal into an
+exception, and the outcome of a job into a return value or an exception.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Channel(ABC):
     payload_max_bytes: int = Limits().payload_max_bytes
     """The maximum size of one job's encoded arguments."""
     around: tuple[Middleware, ...] = ()
-    """The middleware that wraps every enqueue through this channel."""
+    """The middleware that wraps every enqueue call of this node or client."""
     ids: Iterator[JobId]
     """A thread-safe source of unique ids for new jobs."""
 
@@ -85,7 +85,7 @@ class Channel(ABC):
         ...
 
     def renew_ids(self) -> None:
-        """Restart `ids` at a random value, so that a forked child does not repeat the ids of its parent."""
+        """Restart the job ids at a random value, so that a forked child and its parent get different ids."""
         first = IdSource(int.from_bytes(os.urandom(8))).take()
         self.ids = cast("Iterator[JobId]", itertools.count(first))  # `next` on a count is atomic, so no lock is needed.
 
@@ -94,14 +94,14 @@ class Channel(ABC):
         return [*itertools.islice(self.ids, count)]
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that frees the current job's slot while the job waits for another job.
+        """Return a context manager that releases the current job's worker slot while that job waits for another job.
 
         Without this, a node with `workers=1` would deadlock.
         """
         return nullcontext()
 
     def waiting_sync(self) -> AbstractContextManager[None]:
-        """Return a context manager that frees the current job's slot while its thread waits for another job."""
+        """Return a context manager that releases the current job's worker slot while it blocks on another job."""
         return nullcontext()
 
     def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
@@ -109,7 +109,10 @@ class Channel(ABC):
         return future.result(timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine that uses this channel, and return its result. Call this in a thread with no event loop."""
+        """Run a coroutine that uses this node or client, and return its result.
+
+        Call this in a thread with no event loop.
+        """
         loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
         try:
             return loop.run_until_complete(question)
@@ -117,7 +120,7 @@ class Channel(ABC):
             loop.close()
 
     def wall_ms(self) -> float:
-        """Return the time, in milliseconds since the Unix epoch, against which `run_at` is converted to a delay."""
+        """Return the current time, in milliseconds since the Unix epoch, for converting a job's `run_at` to a delay."""
         return time.time_ns() / 1_000_000
 
     def time_of_day_ms(self) -> int:
@@ -133,12 +136,13 @@ class JobOptions:
     """The options of one job. None means that an option is not set.
 
     Attributes:
-        run_in_ms: The delay after the enqueue.
+        run_in_ms: The delay before the job may start.
         run_at_ms: The earliest start, in milliseconds since the Unix epoch. Cannot be combined with `run_in_ms`.
         priority: Overrides the task's priority.
         key: The id chosen by the caller.
         announce: Overrides the task's `announce` option.
-        function: The function that the caller means by the task name. If empty, any task with that name matches.
+        function: The import name of the task's function in the calling process. If empty, any task with the same task
+            name may run the job.
         typed: The raw text of arguments that came from the command line, by name.
         job: The job id, if it was reserved earlier with `Channel.take_ids`.
         unique: Overrides the task's deduplication rule.
@@ -160,7 +164,7 @@ class JobOptions:
 
     @property
     def task_defaults(self) -> JobOptions:
-        """The options that apply to every job of the task, without those set by `Task.options`."""
+        """A copy of these options without the per-job options, such as those that `Task.options` sets."""
         per_job = (
             self.run_in_ms,
             self.run_at_ms,
@@ -184,7 +188,9 @@ class JobOptions:
         id: str | None = None,
         announce: bool | None = None,
     ) -> JobOptions:
-        """Return these options, overridden by the arguments that are not None. `Task.options` describes them.
+        """Return a copy of these options in which each argument that is not None replaces the old value.
+
+        `Task.options` describes the arguments.
 
         Raises:
             ParamsInvalid: An option is invalid. The message names it.
@@ -200,7 +206,7 @@ class JobOptions:
             *(self.function, self.typed, self.job, self.unique, self.around, self.definition),
         )
         if result.run_in_ms is not None and result.run_at_ms is not None:
-            raise ParamsInvalid("run_in and run_at cannot be combined: pass only one of them")
+            raise ParamsInvalid("`run_in` and `run_at` cannot be combined: pass only one of them")
         return result
 
     def delay_ms(self, wall_ms: float) -> int:
@@ -236,7 +242,7 @@ def _parse_id(value: object) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise ValueError("an id cannot contain lone surrogates") from None
+        raise ValueError("a job id must be valid Unicode text, without lone surrogates") from None
     return value
 
 
@@ -288,7 +294,7 @@ def build_enqueue(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
     first, *others = _encode_batch(channel, task, batch)
     if others and job_options.key is not None:
         raise ParamsInvalid(
-            f"task {task}: the id {job_options.key!r} identifies one job, but the batch has {len(batch)}"
+            f"task {task}: the id {job_options.key!r} identifies one job, but the batch has {len(batch)} jobs"
         )
     call = _build_single_enqueue(channel, task, first, job_options)
     call.jobs += zip(channel.take_ids(len(others)), others, strict=True)
@@ -341,7 +347,10 @@ async def enqueue_all(
 async def enqueue_from_shell(
     channel: Channel, task: str, params: Mapping[str, Any], texts: dict[str, str], job_options: JobOptions
 ) -> Job[Any]:
-    """Enqueue a job with `params` and with `texts`, the raw text of arguments from the command line."""
+    """Enqueue one job for the command line or the dashboard.
+
+    `params` holds arguments that are already parsed. `texts` holds arguments as raw text, which the node parses.
+    """
     guesses = {name: guess_value(text) for name, text in texts.items()}
     options = replace(job_options, typed=texts)  # even an empty `typed` marks the other arguments as JSON
     (job,) = await enqueue_all(channel, task, [{**params, **guesses}], options)
@@ -364,7 +373,7 @@ def enqueue_soon(
 ) -> Job[Any]:
     """Enqueue a job from any thread, without waiting until it is accepted.
 
-    A later refusal is logged, and `Job.wait_accepted` raises it.
+    If the cluster refuses the job later, the error is logged, and `Job.wait_accepted` raises it.
 
     Raises:
         ParamsInvalid: The arguments cannot be encoded or are too large.
@@ -373,7 +382,7 @@ def enqueue_soon(
 
 
 def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
-    """Like `enqueue_soon`, for arguments that are already encoded."""
+    """Enqueue a job whose arguments are already encoded, without waiting until it is accepted."""
     call = _build_single_enqueue(channel, task, data, job_options)
     if not (channel.around or job_options.around):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
@@ -382,7 +391,7 @@ def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: 
 
 
 async def send_enqueue(channel: Channel, call: Enqueue, job_options: JobOptions = NO_OPTIONS) -> Accepted:
-    """Send an enqueue call inside the enqueue middleware, and return the acceptance.
+    """Send an enqueue call, wrapped in the enqueue middleware, and return the reply that accepts the jobs.
 
     Raises:
         ZheroError: One of the errors that `Task.enqueue` lists.
@@ -417,7 +426,7 @@ class Job(Generic[R_co]):
     Attributes:
         task: The name of the job's task.
         load: A function that converts the decoded result to the task's return type, or None if no conversion is needed.
-        existed: Whether the enqueue found an existing job with the same id (`options(id=...)`) or a duplicate
+        existed: Whether the enqueue call found an existing job with the same id (`options(id=...)`) or a duplicate
             (`unique`). The existing job may have other arguments, and may already have finished. After `enqueue_soon`,
             this attribute is set once the job is accepted.
     """
@@ -444,7 +453,7 @@ class Job(Generic[R_co]):
 
     @classmethod
     def accepted(cls, channel: Channel, call: Enqueue, answer: Accepted) -> Job[Any]:
-        """Return the handle of the single job that `call` enqueued and `answer` accepted."""
+        """Create the handle for the single job of an enqueue call, given the reply that accepted the job."""
         job = cls(channel, call.task, call.jobs[0][0], None, call.key)
         job._handle_accepted(answer)
         return job
@@ -500,7 +509,10 @@ class Job(Generic[R_co]):
         """
         ended = await self._wait_finished(timeout)
         if ended.children is None:
-            raise TaskInvalid(f'task {self.task} has scope "any": use result() instead of outcomes()')
+            raise TaskInvalid(
+                f'task {self.task} has scope "any", so its job runs on only one node: use result() instead of '
+                "outcomes()"
+            )
         return Outcomes.of(ended.children, self.id, self.task, self.load)
 
     async def cancel(self) -> bool:
@@ -577,7 +589,7 @@ class Job(Generic[R_co]):
             NotRunning: An event loop is running in this thread, or the node is not running.
             ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
-        require_no_event_loop("wait_accepted()", "await job.result() here")
+        require_no_event_loop("wait_accepted()", "use `await job.result()` here")
         if self._pending is None:
             return
         with self._channel.waiting_sync():
@@ -603,7 +615,7 @@ class Job(Generic[R_co]):
             TimeoutError: The job did not finish in time. It is not cancelled.
             ZheroError: Any error that `result` or `wait_accepted` raises.
         """
-        require_no_event_loop("result_sync()", "await job.result() here")
+        require_no_event_loop("result_sync()", "use `await job.result()` here")
         deadline_s = None if timeout is None else time.monotonic() + timeout
         self.wait_accepted(timeout)
         with self._channel.waiting_sync():
@@ -650,7 +662,10 @@ class Job(Generic[R_co]):
             self._handle_reply(await asyncio.shield(asyncio.wrap_future(pending)))
 
     async def _wait_submitted(self) -> None:
-        """Wait for the reply to the enqueue. Ignore `NotAccepted`: such a job can still be viewed or cancelled."""
+        """Wait until the cluster has replied to the enqueue call of this job.
+
+        `NotAccepted` is ignored, because a job that is stored but not yet replicated can still be viewed or cancelled.
+        """
         try:
             await self._wait_accepted()
         except NotAccepted:
@@ -669,7 +684,7 @@ class Job(Generic[R_co]):
         self._pending = None
 
     def _log_refusal(self, pending: concurrent.futures.Future[Answer]) -> None:
-        """Log a failed enqueue, because the caller of `enqueue_soon` may never check the reply."""
+        """Log an error if the cluster did not accept the job, because the caller of `enqueue_soon` may never check."""
         if pending.cancelled():
             return
         error = pending.exception()
@@ -699,4 +714,6 @@ def require_no_event_loop(operation: str, hint: str) -> None:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise NotRunning(f"{operation} would block the event loop of this thread, which the job may need: {hint}")
+    raise NotRunning(
+        f"{operation} would block the event loop of this thread, and the job may need that loop in order to run: {hint}"
+    )

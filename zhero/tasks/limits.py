@@ -28,7 +28,7 @@ from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
 TAKE_TASK_PREFIX = "take "
-"""The prefix, followed by the limit's name, of the internal task that implements `Limit.take`."""
+"""The name prefix of the internal tasks that implement `Limit.take`. The name of the limit follows the prefix."""
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 ALL_TASKS = "all tasks ()"
 """The name of the limit that the node setting `max_running` creates."""
@@ -43,7 +43,7 @@ _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
 class PermitSource(Protocol):
-    """The implementation of `Limit.take`, which a node provides; see `NodePermitSource`."""
+    """The interface through which `Limit.take` waits for a limit. Each node provides one; see `NodePermitSource`."""
 
     async def take(self, cost: int) -> None: ...
     def take_sync(self, cost: int, timeout: float | None) -> None: ...
@@ -95,7 +95,9 @@ class Limit:
         self.starts: PermitSource | None = None  # set by a node that has a task with this limit
         try:
             if name and not (_NAME.fullmatch(name) and name.isprintable() and len(name) <= _NAME_MAX):
-                raise ValueError(f"name: expected at most {_NAME_MAX} printable characters, without parentheses")
+                raise ValueError(
+                    f"the name of a limit must have at most {_NAME_MAX} printable characters, without parentheses"
+                )
             parse_limit(name, running=running, rate=rate, burst=burst, in_order=in_order)
         except ValueError as error:
             raise TaskInvalid(f"{self}: {error}") from None
@@ -111,12 +113,12 @@ class Limit:
         return f"zhero.Limit({', '.join(parts)})"
 
     async def take(self, cost: int = 1) -> None:
-        """Wait until the limit allows another job to start, and count this call as a start.
+        """Wait until the limit would allow another job to start, and then count this call as if a job had started.
 
         Use this in code that is not a job, such as a request handler, so that it shares a rate limit with jobs.
 
         Args:
-            cost: The number of starts to count.
+            cost: The number of job starts that this call counts as.
 
         Raises:
             NotBound: No node in this process has a task with this limit.
@@ -129,11 +131,12 @@ class Limit:
         """Block until the limit allows another job to start. This is `take` for threads with no event loop.
 
         Args:
-            cost: The number of starts to count.
+            cost: The number of job starts that this call counts as.
             timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Raises:
-            TimeoutError: The limit did not allow a start in time. The start is still counted when its turn comes.
+            TimeoutError: The timeout passed first. The call stays in the limit's queue, and is still counted against
+                the limit when its turn comes.
             ZheroError: Any error that `take` raises.
         """
         self._permit_source(cost).take_sync(cost, timeout)
@@ -176,11 +179,12 @@ def parse_limit(
     max_running = parse_running(running)
     if in_order and max_running not in (None, 1):
         raise ValueError(
-            f"in_order runs one job at a time, but the concurrency limit is {max_running}: remove one of them"
+            f"`in_order` runs one job at a time, but the concurrency limit is {max_running}: remove one of the two "
+            "options"
         )
     starts, per_ms = parse_rate(rate)
     if not isinstance(burst, int) or isinstance(burst, bool) or not 1 <= burst <= RUNNING_MAX_COUNT:
-        raise ValueError("burst: expected an integer of at least 1 (jobs that may start together)")
+        raise ValueError("burst: expected an integer of at least 1 (the number of jobs that may start together)")
     if burst > 1 and not starts:
         raise ValueError("burst requires rate")
     if not (max_running or in_order or starts):
@@ -194,13 +198,14 @@ def parse_running(value: object) -> int | None:
         return None
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= RUNNING_MAX_COUNT:
         raise ValueError(
-            "expected an integer of at least 1 (jobs that run at once in the whole cluster), or None for no limit"
+            "expected an integer of at least 1 (the number of jobs that may run at once in the whole cluster), or "
+            "None for no limit"
         )
     return value
 
 
 def parse_rate(value: object) -> tuple[int, int]:
-    """Parse a rate such as "100/min" into the number of starts and the interval in milliseconds.
+    """Parse a rate such as "100/min" into the number of job starts and the interval in milliseconds.
 
     None means no limit, and is returned as (0, 0).
 
@@ -211,10 +216,12 @@ def parse_rate(value: object) -> tuple[int, int]:
         return 0, 0
     found = _RATE.fullmatch(value) if isinstance(value, str) else None
     if found is None or found[3] not in _UNITS_MS:
-        raise ValueError("expected job starts per interval, such as '50/s', '100/min' or '10/5min'")
+        raise ValueError("expected a rate in job starts per interval, such as '50/s', '100/min' or '10/5min'")
     starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS_MS[found[3]]
     if not (1 <= starts <= RUNNING_MAX_COUNT and 1 <= per_ms <= DURATION_MAX_MS):
-        raise ValueError(f"a rate must allow from 1 to {RUNNING_MAX_COUNT} starts, in an interval of up to ten years")
+        raise ValueError(
+            f"a rate must allow from 1 to {RUNNING_MAX_COUNT} job starts, in an interval of up to ten years"
+        )
     return starts, per_ms
 
 
@@ -247,7 +254,7 @@ def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[CoreLimi
 def parse_shared_limits(value: object) -> tuple[Limit, ...]:
     """Validate the `limits` option. Raise `ValueError` unless it is a collection of named limits."""
     if isinstance(value, Limit):
-        raise ValueError("expected a list of limits, such as [stripe]")
+        raise ValueError("expected a list of limits, not a single `zhero.Limit`: put the limit in a list")
     items = list(cast("Iterable[object]", value)) if isinstance(value, Iterable) else [value]
     limits = [item for item in items if isinstance(item, Limit)]
     if len(limits) != len(items) or len(limits) > LIMITS_MAX_COUNT:
@@ -264,7 +271,7 @@ def parse_shared_limits(value: object) -> tuple[Limit, ...]:
 
 
 def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
-    """Return the spec with the limits from the function's parameter annotations added.
+    """Return a copy of the task description that also has the limits declared in the function's parameter annotations.
 
     Args:
         spec: The task's spec.
@@ -282,7 +289,10 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
             annotation = scope.evaluate(hint)
         except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
             if is_final and isinstance(hint, str) and "Limit(" in hint:
-                raise TaskInvalid(f"task {spec.name}: the annotation of {name} cannot be evaluated: {hint}") from None
+                raise TaskInvalid(
+                    f"task {spec.name}: the annotation of {name} cannot be evaluated, so the limit in it cannot be "
+                    f"read: {hint}"
+                ) from None
             continue
         found = [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Limit)]
         for number, limit in enumerate(found, 1):
@@ -297,12 +307,15 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
     if duplicate is not None:
         raise TaskInvalid(f"task {spec.name}: the limit {duplicate!r} is declared twice: remove one")
     if len(limits) > LIMITS_MAX_COUNT:
-        raise TaskInvalid(f"task {spec.name}: {len(limits)} limits, but the maximum is {LIMITS_MAX_COUNT}")
+        raise TaskInvalid(f"task {spec.name}: the task has {len(limits)} limits, but the maximum is {LIMITS_MAX_COUNT}")
     return replace(spec, limits=tuple(limits))
 
 
 def _encode_default(name: str, signature: Signature) -> bytes:
-    """Return the encoded default of a parameter, or b"" if it has none, cannot be encoded or is too large."""
+    """Return the encoded default value of a parameter.
+
+    Return empty bytes if the parameter has no default, or if the default cannot be encoded or is too large.
+    """
     if name not in signature.defaults:
         return b""
     try:
@@ -314,7 +327,11 @@ def _encode_default(name: str, signature: Signature) -> bytes:
 
 
 def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
-    """Return the spec with the limit of the node setting `max_running` added. `running=0` means no limit."""
+    """Return a copy of the task description that also has the cluster-wide concurrency limit `max_running`.
+
+    `running` is the value of that node setting. If it is 0, there is no limit, and the description is returned
+    unchanged.
+    """
     # Internal tasks are exempt: a workflow that waits for its steps, for example, would keep them from running.
     if (
         not running

@@ -32,7 +32,7 @@ from .internals import internals
 from .task import Task
 
 FileStamp = tuple[int, int]
-"""A file's modification time in nanoseconds and its size. A different stamp means that the file has changed."""
+"""The modification time, in nanoseconds, and the size of a file. If either value changes, the file has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def _find(source: object, base: Path) -> Iterator[_FoundTask]:
             if isinstance(item, str | Path | ModuleType):
                 yield from _find(item, base)
             else:
-                yield _FoundTask(task_from(item), item, f"item {number} of the list")
+                yield _FoundTask(task_from(item), item, f"item {number} of the list of tasks")
     else:
         yield _FoundTask(task_from(source), source, "the tasks argument")
 
@@ -91,7 +91,7 @@ def _is_collection(source: object) -> TypeGuard[Iterable[object]]:
 
 
 def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
-    """Return each task once, counting copies made by `options` or `on` as the same task."""
+    """Return the tasks without duplicates. A copy made by `Task.options` or `Task.on` counts as the same task."""
     first: dict[str, _FoundTask] = {}
     for entry in found:
         known = first.setdefault(entry.task.name, entry)
@@ -104,7 +104,10 @@ def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
 
 
 def _list_files(path: Path) -> list[Path]:
-    """Return the sorted task files under `path`. A missing folder has none, since a new project may have no tasks."""
+    """Return the Python files under `path` that may define tasks, in sorted order.
+
+    A missing folder gives an empty list and no error, because a new project may have no tasks yet.
+    """
     path = path.resolve()
     if path.is_file():
         return [path]
@@ -149,7 +152,10 @@ def _import(file: Path) -> ModuleType:
 
 @contextmanager
 def _report_as_invalid(file: Path) -> Generator[None]:
-    """Convert exceptions to a `TaskInvalid` that names the file, except `KeyboardInterrupt` and `GeneratorExit`."""
+    """Return a context manager that converts an exception to a `TaskInvalid` whose message names the file.
+
+    `KeyboardInterrupt` and `GeneratorExit` are not converted.
+    """
     try:
         yield
     except (KeyboardInterrupt, GeneratorExit):
@@ -199,7 +205,7 @@ def _synthetic_name(file: Path) -> str:
 
 
 class _UncachedLoader(SourceFileLoader):
-    """A loader that ignores cached bytecode.
+    """A module loader that always compiles the source file, and ignores cached bytecode.
 
     The cache is validated only by size and by modification time in seconds, and an edit may change neither.
     """
@@ -229,7 +235,7 @@ def _execute(name: str, file: Path) -> ModuleType:
 
 
 def _register_module(name: str, module: ModuleType | None) -> None:
-    """Register the module under `name` in `sys.modules` and in its parent package. With None, unregister the name."""
+    """Store a module as `name` in `sys.modules` and in its parent package. If `module` is None, remove the name."""
     package, _, last = name.rpartition(".")
     if module is None:
         sys.modules.pop(name, None)
@@ -250,7 +256,7 @@ def _tasks_in_file(file: Path, module: ModuleType) -> Iterator[_FoundTask]:
 
 
 def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
-    """Yield the tasks of a module that was passed explicitly, including task objects that it imports."""
+    """Yield the tasks of a module that the user passed to a node, including tasks that the module imports."""
     try:
         for value in _candidates(module):
             if isinstance(value, Task) or _is_defined_in(module, value):
@@ -260,7 +266,10 @@ def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
 
 
 def _candidates(module: ModuleType) -> list[object]:
-    """Return the module's possible tasks in definition order. Skip a class if the module has an instance of it."""
+    """Return the objects in a module that may be tasks, in the order of their definition.
+
+    A task class is left out if the module also contains an instance of that class.
+    """
     values: dict[int, object] = {id(value): value for value in vars(module).values() if _is_candidate(module, value)}
     instantiated = {type(value) for value in values.values() if isinstance(value, Task)}
     return [value for value in values.values() if not (isinstance(value, type) and value in instantiated)]
@@ -289,7 +298,7 @@ def _is_base(value: type[Task]) -> bool:
 
 
 def _is_defined_in(module: ModuleType, value: object) -> bool:
-    """Return whether the task is defined in this module, rather than imported from the module that has its code."""
+    """Return whether a task is defined in the given module, and not merely imported into it."""
     if isinstance(value, type):
         return value.__module__ == module.__name__
     code = value

@@ -1,4 +1,4 @@
-"""Middleware: application code that wraps each enqueue and each run of a job.
+"""Middleware: application code that wraps each enqueue call and each run of a job.
 
 Typical uses are a framework's context, a database session and a tracing span. A middleware is either a `Middleware`
 object, which can wrap both enqueues and runs, or a function that returns a context manager, which wraps only runs.
@@ -44,7 +44,10 @@ class EnqueueContext:
     optional: set[str] = field(default_factory=set[str])
 
     def add_baggage(self, baggage: str) -> None:
-        """Merge members into the W3C `baggage` header, which tracers share. Members that do not fit are left out."""
+        """Add entries to the jobs' `baggage` header, the W3C header that several tracing libraries share.
+
+        If the headers become too large, the entries that do not fit are left out.
+        """
         members = f"{self.headers.get('baggage', '')},{baggage}".split(",")
         by_key = {member.partition("=")[0].strip(): member for member in members if member}
         if by_key:
@@ -53,7 +56,7 @@ class EnqueueContext:
 
 
 class Middleware:
-    """The base class for code that wraps each enqueue and each run of a job.
+    """The base class for code that wraps each enqueue call and each run of a job.
 
     Override `enqueue`, `run` or both, and pass an instance in `middleware=[...]` to a node, a client or a task. Each
     method returns a context manager.
@@ -84,8 +87,9 @@ class Middleware:
     def enqueue(self, context: EnqueueContext) -> AbstractContextManager[Any]:
         """Return a context manager that wraps one enqueue call.
 
-        It is entered in the caller's context, and exited when the jobs are accepted or refused. `enqueue_soon` does not
-        wait for that, and exits it once the call is submitted.
+        The context manager is entered in the caller's context, and exited when the cluster has accepted or refused the
+        jobs. With `enqueue_soon`, which does not wait for the cluster, it is exited as soon as the call has been
+        submitted.
 
         Args:
             context: The jobs being enqueued. Set their `headers` before the context manager yields.
@@ -116,7 +120,7 @@ class Carry(Middleware):
 
     @contextmanager
     def run(self) -> Generator[None]:
-        """Set the variables from the job's headers."""
+        """Set the context variables to the values that are stored in the current job's headers."""
         headers = current().headers
         for name in self._variables.keys() & headers.keys():
             self._variables[name].set(headers[name])  # no reset is needed: each job has its own context
@@ -124,14 +128,17 @@ class Carry(Middleware):
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
-        """Store the values of the variables in the job's headers."""
+        """Store the current values of the context variables in the headers of the jobs that are being enqueued."""
         values = {name: variable.get(None) for name, variable in self._variables.items()}
         context.headers.update({name: value for name, value in values.items() if value is not None})
         yield
 
 
 MiddlewareLike = Callable[[], AbstractContextManager[Any]] | Middleware
-"""An element of `middleware=[...]`. A plain function wraps only runs."""
+"""The type of an element of `middleware=[...]`: a `Middleware`, or a function that returns a context manager.
+
+A function wraps only the runs of jobs, and not enqueue calls.
+"""
 
 
 def parse_middleware(value: object) -> tuple[MiddlewareLike, ...]:
@@ -163,7 +170,7 @@ def parse_hub_middleware(value: Iterable[MiddlewareLike]) -> tuple[MiddlewareLik
 
 
 def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
-    """Wrap `call` in the run hooks of the middleware, with the first middleware outermost."""
+    """Return a function that runs `call` inside the `run` hook of each middleware, the first one outermost."""
     factories = [item.run if isinstance(item, Middleware) else item for item in middleware if _has_hook(item, "run")]
     if not factories:
         return call
@@ -187,7 +194,7 @@ async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:
 
 
 def _has_hook(item: MiddlewareLike, hook: str) -> bool:
-    """Return whether the middleware implements the hook, so that unused hooks can be skipped at no cost."""
+    """Return whether a middleware implements a hook ("run" or "enqueue"), so that callers can skip it otherwise."""
     if not isinstance(item, Middleware):
         return hook == "run"
     return getattr(type(item), hook) is not getattr(Middleware, hook)
@@ -197,13 +204,15 @@ def _has_hook(item: MiddlewareLike, hook: str) -> bool:
 
 
 def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware, ...]:
-    """Return the middleware that overrides `enqueue`."""
+    """Return those middleware objects that override the `enqueue` method."""
     return tuple(item for item in middleware if isinstance(item, Middleware) and _has_hook(item, "enqueue"))
 
 
 @contextmanager
 def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
-    """Enter the enqueue hooks, with the first one outermost, and store the headers that they set in `call`.
+    """Enter the `enqueue` hook of each middleware, and store the job headers that the hooks set in `call`.
+
+    The first middleware is outermost.
 
     Raises:
         ParamsInvalid: A header is not a string, or the headers are too large.
@@ -233,14 +242,14 @@ def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
             size += carried_size(((name, fitting),))
     if size > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
-            f"task {context.task}: its headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "
+            f"task {context.task}: the job's headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "
             "pass large values as arguments"
         )
     return tuple(headers.items())
 
 
 def _trim_baggage(baggage: str, max_bytes: int) -> str:
-    """Keep the members that fit. The W3C standard allows dropping members, but not cutting one."""
+    """Shorten a W3C `baggage` header to at most `max_bytes` by dropping whole entries, as the standard requires."""
     fitting: list[str] = []
     for member in baggage.split(","):
         size = len(member.encode(errors="replace")) + 1

@@ -45,16 +45,22 @@ _log = LOG
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TYPO_SIMILARITY = 0.75
-"""The minimum similarity (0 to 1) to an option name at which an attribute name is treated as a typo."""
+"""How similar (0 to 1) an attribute's name must be to the name of a task option to count as a misspelling of it."""
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
-"""Values of `frequency` that are rejected, because they are a minute, an hour, a day and so on in seconds."""
+"""Values of `frequency` that are rejected, because the user almost certainly meant seconds and not milliseconds.
+
+For example, 60, 3600 and 86400 are a minute, an hour and a day in seconds.
+"""
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
-"""Values of `frequency` that only cause a warning, because they are plausible in both seconds and milliseconds."""
+"""Values of `frequency` that cause a warning but no error, because the user may have meant seconds or milliseconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
-"""Suggestions that are more likely to be right than the option with the most similar spelling."""
+"""The option to suggest for certain misspellings, where the option with the most similar spelling would be wrong."""
 _NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
-"""Options that resemble ordinary attribute names, such as `retry`, and so are excluded from typo detection."""
+"""Task options that are never suggested as the correction for an attribute of a task class.
+
+Their names resemble ordinary attribute names: for example, an attribute `retry` need not be a misspelled `retry_on`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +104,7 @@ def _ceil_ms(milliseconds: float) -> int:
 
 def _check_range(value_ms: int | None) -> int:
     if value_ms is None or not 0 <= value_ms <= DURATION_MAX_MS:
-        raise ValueError("must be between 0 and ten years")
+        raise ValueError("the duration must be between 0 and ten years")
     return value_ms
 
 
@@ -130,14 +136,14 @@ def frequency_ms(value: object) -> int:
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
         raise ValueError(
-            f"frequency is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_seconds_hint(period_ms)}"
-            + (f"; for {period_ms} ms write timedelta(milliseconds={period_ms})" if is_seconds else "")
+            f"`frequency` is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_seconds_hint(period_ms)}"
+            + (f"; if you do mean {period_ms} ms, write timedelta(milliseconds={period_ms})" if is_seconds else "")
         )
     return period_ms
 
 
 def _seconds_hint(seconds: int) -> str:
-    return f"for seconds write frequency={seconds * 1000} or timedelta(seconds={seconds})"
+    return f"if you mean seconds, write frequency={seconds * 1000} or timedelta(seconds={seconds})"
 
 
 def wait_ms(value: object) -> int:
@@ -146,7 +152,7 @@ def wait_ms(value: object) -> int:
         return duration_ms(value)
     except ValueError as error:
         if isinstance(value, datetime) or (_is_number(value) and value * 1000 > DURATION_MAX_MS):
-            raise ValueError(f"{error}; for a point in time, use run_at") from None
+            raise ValueError(f"{error}; for a point in time, use `run_at`") from None
         raise
 
 
@@ -158,10 +164,10 @@ def timestamp_ms(value: object) -> int:
     """
     if isinstance(value, datetime):
         if value.utcoffset() is None:
-            raise ValueError("this datetime has no time zone; use an aware one, such as datetime.now(UTC)")
+            raise ValueError("this datetime has no time zone; use a datetime that has one, such as datetime.now(UTC)")
         return -(-(value - _EPOCH) // timedelta(milliseconds=1))
     if isinstance(value, timedelta):
-        raise ValueError("this is a duration, not a point in time; use run_in")
+        raise ValueError("this is a duration, not a point in time; use `run_in`")
     if not _is_number(value) or abs(value) == math.inf:
         raise ValueError("expected an aware datetime or a number of milliseconds since the Unix epoch")
     return _ceil_ms(value)
@@ -182,7 +188,7 @@ def until_ms(at_ms: int, now_ms: float) -> int:
         for unit, units_per_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
             if abs(at_ms // units_per_ms - now_ms) <= DURATION_MAX_MS:
                 raise ValueError(_wrong_unit_message(unit, at_ms // units_per_ms))
-        raise ValueError("as milliseconds since 1970, this is more than ten years away")
+        raise ValueError("this time is more than ten years away (a number is read as milliseconds since 1970)")
     # A timestamp in seconds reads as January 1970, so the job would silently run at once. Such a date is never
     # intended.
     if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= DURATION_MAX_MS:
@@ -215,7 +221,7 @@ def name(value: object) -> str:
         raise ValueError("expected a non-empty string")
     if len(value) > NAME_MAX_LENGTH or not value.isprintable() or value != value.strip():
         raise ValueError(
-            f"must be printable, have no surrounding spaces, and have at most {NAME_MAX_LENGTH} characters"
+            f"a name must be printable, have no surrounding spaces, and have at most {NAME_MAX_LENGTH} characters"
         )
     return value
 
@@ -230,7 +236,9 @@ def flag(value: object) -> bool:
 def priority(value: object) -> int:
     """Return the value if it is an integer in the range of priorities. Otherwise raise `ValueError`."""
     if not isinstance(value, int) or isinstance(value, bool) or abs(value) > PRIORITY_MAX:
-        raise ValueError(f"expected an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}; higher runs first")
+        raise ValueError(
+            f"expected an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}; jobs with a higher priority run first"
+        )
     return value
 
 
@@ -265,7 +273,7 @@ def _timeout_ms(value: object) -> int | None:
         return None
     timeout_ms = duration_ms(value)
     if not timeout_ms:
-        raise ValueError("must be more than 0, or None for no timeout")
+        raise ValueError("the timeout must be more than 0, or None for no timeout")
     return timeout_ms
 
 
@@ -314,7 +322,7 @@ def _max_late_ms(value: object) -> int:
         return 0
     late_ms = duration_ms(value)
     if not late_ms:
-        raise ValueError("must be more than 0, or None to start a missed run however late it is")
+        raise ValueError("the duration must be more than 0, or None to start a missed run however late it is")
     return late_ms
 
 
@@ -325,9 +333,9 @@ def _backoff(value: object) -> Backoff:
         first_ms = duration_ms(value)
         return Backoff(first_ms, max_ms=max(first_ms, Backoff().max_ms))
     if not (0 <= value.first_ms <= DURATION_MAX_MS and 0 <= value.max_ms <= DURATION_MAX_MS):
-        raise ValueError("first_ms and max_ms must be between 0 and ten years")
+        raise ValueError("the backoff's `first_ms` and `max_ms` must be between 0 and ten years")
     if not (math.isfinite(value.factor) and value.factor >= 1 and 0 <= value.jitter <= 1):
-        raise ValueError("factor must be at least 1, and jitter between 0 and 1")
+        raise ValueError("the backoff's `factor` must be at least 1, and its `jitter` must be between 0 and 1")
     return value
 
 
@@ -389,7 +397,7 @@ def canonical_name(word: str) -> str:
 
 
 def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: str) -> dict[str, object]:
-    """Return the fields under their snake_case names.
+    """Return a copy of `fields` in which every key is converted to snake_case.
 
     Args:
         fields: The fields as the user wrote them.
@@ -408,13 +416,13 @@ def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: st
             hint = f"did you mean {suggestion}?" if suggestion else f"expected one of {', '.join(known)}"
             raise ValueError(f"unknown {kind} {key!r}; {hint}")
         if canonical in found:
-            raise ValueError(f"{canonical} is given twice, also as {key!r}")
+            raise ValueError(f"{canonical} is given twice, in two spellings: remove {key!r} or the other spelling")
         found[canonical] = value
     return found
 
 
 def suggest_option(word: str) -> str | None:
-    """Return the option of which an attribute name is probably a typo, or None."""
+    """Return the task option that the user probably meant when writing the attribute name `word`, or None."""
     canonical = canonical_name(word)
     if canonical in NAMES:
         return canonical if canonical != word else None
@@ -480,7 +488,7 @@ def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
             f"retries={values['retries']}: remove one of them"
         )
     if values.get("retry_on") and not values.get("retries"):
-        raise TaskInvalid(f"{label}: retry_on has no effect with retries=0: set retries too")
+        raise TaskInvalid(f"{label}: `retry_on` has no effect with retries=0: set `retries` too")
     if values.get("cron"):
         conflicting = next(
             (option for option in ("frequency", "fixed_rate", "run_on_start") if values.get(option)), None
@@ -495,7 +503,9 @@ def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
     if values.get("scope") == "all" and limit is not None:
         raise TaskInvalid(f"{label}: {limit} cannot be combined with scope='all': remove one of them")
     if values.get("unique") and (values.get("frequency") or values.get("cron")):
-        raise TaskInvalid(f"{label}: a periodic task already runs once per period: remove unique")
+        raise TaskInvalid(
+            f"{label}: a periodic task already runs once per period, so it needs no deduplication: remove `unique`"
+        )
     if values.get("backups") == 0 and (values.get("frequency") or values.get("cron")):
         raise TaskInvalid(
             f"{label}: backups=0 is not allowed for a periodic task, because without a replica a node failure "

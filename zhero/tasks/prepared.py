@@ -36,7 +36,7 @@ class PreparedJob:
 
     @property
     def node(self) -> Channel:
-        """The node or client that takes the job. Raises `NotBound` if there is none."""
+        """The node or client through which the job will be enqueued. Raises `NotBound` if no node can be chosen."""
         return self._node or internals(self._task)._node()  # pyright: ignore[reportPrivateUsage]
 
     async def enqueue(self) -> Job[Any]:
@@ -44,5 +44,5 @@ class PreparedJob:
         return await enqueue_encoded(self.node, self.name, self._data, internals(self._task).job_options)
 
     def enqueue_soon(self) -> Job[Any]:
-        """Enqueue the job from any thread without waiting. A later refusal is logged."""
+        """Enqueue the job from any thread, without waiting. If the cluster refuses the job, the error is logged."""
         return enqueue_encoded_soon(self.node, self.name, self._data, internals(self._task).job_options)

@@ -3,7 +3,8 @@
 This happens when a notebook cell is edited or a module is reloaded. The next job should run the new code, just as the
 next direct call does. This is the only case in which defining a task affects a node.
 
-A node's own reloader runs a changed file as a new module, so nothing is replaced until the whole file has loaded.
+This module is not involved in `zhero run --reload`. That command executes a changed file as a new module, so no task is
+replaced until the whole file has loaded.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class HasTasks(Protocol):
 
 
 def replace_redefined_task(new: Task, function: Callable[..., Any]) -> None:
-    """Install `new` on every running node whose task of that name is an earlier definition of `function`."""
+    """Replace the old version of a task with `new` on every node that is running in this process.
+
+    A node's task is replaced only if it has the same name and was made from an earlier definition of `function`.
+    """
     for node in list(running_nodes):
         tasks = node.tasks if isinstance(node, HasTasks) else {}
         old = tasks.get(new.name)

@@ -1,4 +1,4 @@
-"""The registry of the nodes that are running in this process, and the choice of the default node for an enqueue."""
+"""The list of nodes that are running in this process, and the choice of a node for tasks that are not bound to one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ..runtime.execution.context import RUNNING
 from .job import Channel
 
 BIND_HINT = "task.on(node).enqueue(...)"
-"""How to choose a node explicitly, for error messages."""
+"""Example code that chooses a node explicitly. Error messages show it to the user."""
 
 running_nodes: list[Channel] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""

@@ -33,13 +33,17 @@ _PARSERS: dict[type, Callable[[str], Any]] = {
     bytes: str.encode,
     str: str,
 }
-"""The parser for each type. For a union, the first parser that succeeds wins, so the most permissive come last."""
+"""The function that parses command-line text, for each type.
+
+For a union of types, the first parser that succeeds is used, so the parsers that accept the most texts come last.
+"""
 
 
 def guess_value(text: str) -> Any:
     """Parse the text as JSON, or return it unchanged if it is not JSON.
 
-    A number that would not be written the same way again stays a string, so that version 1.10 does not become 1.1.
+    A number stays a string if parsing would change how it is written. For example, the version "1.10" must not become
+    1.1.
     """
     try:
         value = json.loads(text, parse_constant=_reject_constant)
@@ -77,7 +81,7 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
 
 
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether an annotation allows only types that `parse_as` can parse, and `str` is not among them."""
+    """Return whether an annotation excludes `str`, and allows only types that `parse_as` can parse from a string."""
     return all(
         kind is not None and kind is not str and (kind in _PARSERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)

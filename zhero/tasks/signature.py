@@ -67,14 +67,15 @@ class Signature:
         try:
             parameter_list = parameters_of(function)
         except (TypeError, ValueError) as error:
-            raise ValueError(f"cannot inspect its parameters: {error}") from error
+            raise ValueError(f"cannot inspect the function's parameters: {error}") from error
         parameters = list(parameter_list.parameters)
         scope = scope_of(function)
         self.takes_api = _begins_with(parameters, "api")
         if self.takes_api:
             if is_serializable(parameters[0].annotation, scope):
                 raise ValueError(
-                    "a first parameter named api receives the node, but this one is annotated with another type: "
+                    "a first parameter named `api` receives the node, but this function annotates `api` with another "
+                    "type: "
                     "rename the parameter"
                 )
             del parameters[0]
@@ -88,15 +89,22 @@ class Signature:
             del parameters[0]
             extra = next((parameter.name for parameter in parameters if _is_required(parameter)), None)
             if extra is not None:
-                hint = "return or raise instead of using a callback" if extra == "next" else "read it from params"
-                raise ValueError(f"all arguments are passed in params, so {extra} would never be passed; {hint}")
+                hint = (
+                    "return or raise instead of using a callback" if extra == "next" else "read the value from `params`"
+                )
+                raise ValueError(
+                    f"all arguments are passed in the dict `params`, so {extra} would never be passed; {hint}"
+                )
             self._unreachable = {parameter.name for parameter in parameters}
             parameters = []
         positional_only = next(
             (parameter.name for parameter in parameters if parameter.kind is Parameter.POSITIONAL_ONLY), None
         )
         if positional_only is not None:
-            raise ValueError(f"arguments are passed by name, but {positional_only} is positional-only: remove the '/'")
+            raise ValueError(
+                f"arguments are passed by name, but {positional_only} is positional-only: remove the '/' from the "
+                "signature"
+            )
         self._var_positional = next(
             (parameter.name for parameter in parameters if parameter.kind is Parameter.VAR_POSITIONAL), ""
         )
@@ -114,7 +122,7 @@ class Signature:
         self._takes_any = self.takes_dict or any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
 
     def add_parameters_to(self, definition: Definition) -> Definition:
-        """Return the definition with the names of this function's parameters."""
+        """Return a copy of `definition` that also lists the required and optional parameters of this function."""
         return definition._replace(
             required=tuple(sorted(self._required)),
             optional=tuple(sorted(self._names - self._required)),
@@ -132,7 +140,7 @@ class Signature:
         return None
 
     def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Bind the arguments of a call to parameter names, and convert their values to plain data.
+        """Bind the arguments of a call to parameter names, and convert their values to types that can be serialized.
 
         Raises:
             ParamsInvalid: The arguments do not match the function. The message names `task`.
@@ -157,7 +165,9 @@ class Signature:
             count = len(self._positional)
             if len(args) > count:
                 if not self._var_positional:
-                    raise ParamsInvalid(f"task {task}: takes {count} positional arguments, got {len(args)}")
+                    raise ParamsInvalid(
+                        f"task {task}: the function takes {count} positional arguments, got {len(args)}"
+                    )
                 params[self._var_positional] = list(args[count:])
             for key in kwargs:
                 if key in params:
@@ -172,7 +182,7 @@ class Signature:
         return next(iter(self._positional), "")
 
     def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Return the `given` arguments together with the command-line `texts`, parsed by their annotations.
+        """Parse the command-line values in `texts` by their parameters' annotations, and add them to a copy of `given`.
 
         JSON has no dates or decimals, so a string in `given` is also parsed if its annotation does not allow strings.
 
@@ -189,7 +199,9 @@ class Signature:
             try:
                 params[name] = parse_as(*hints[name], text) if name in hints else guess_value(text)
             except ValueError as error:
-                raise ParamsInvalid(f"task {task}: argument {name!r}: {error}, which its annotation requires") from None
+                raise ParamsInvalid(
+                    f"task {task}: argument {name!r}: {error}, the type that the parameter's annotation requires"
+                ) from None
         return params
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -197,13 +209,14 @@ class Signature:
         wrong = next((name for name in kwargs if name in self._unreachable), None)
         if wrong is not None:
             raise ParamsInvalid(
-                f"task {task}: all arguments are passed in params, so {wrong!r} cannot be passed separately: put it "
+                f"task {task}: all arguments are passed in the dict `params`, so {wrong!r} cannot be passed "
+                "separately: put it "
                 "in the dict, or rename the function's first parameter"
             )
         if len(kwargs) > 1:  # these are the keys of the dict, and one of them happens to be "params"
             return kwargs
         if not isinstance(kwargs["params"], Mapping):
-            raise ParamsInvalid(f"task {task}: params holds all arguments, so it must be a dict")
+            raise ParamsInvalid(f"task {task}: `params` holds all arguments, so it must be a dict")
         return dict(cast("Mapping[str, Any]", kwargs["params"]))
 
     def check(self, task: str, params: Mapping[str, Any]) -> None:
@@ -228,7 +241,7 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
 
     def dump_batch(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Check the arguments of several jobs, and convert their values to plain data.
+        """Check the arguments of several jobs, and convert their values to types that can be serialized.
 
         Raises:
             ParamsInvalid: The arguments of a job do not match the function.
@@ -244,13 +257,19 @@ class Signature:
         return sent
 
     def make_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
-        """Return a callable that takes a job's decoded arguments and calls the function, with `api` if it takes it."""
+        """Return a callable that takes a job's decoded arguments and calls the task's function with them.
+
+        If the function has an `api` parameter, the callable also passes `api`.
+        """
         self.adapter.read_annotations()
         call, loaded = self._make_raw_caller(function, api), self.adapter.load_params
         return call if self.adapter.is_plain else lambda params: call(loaded(params))
 
     def make_runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
-        """Return a callable like that of `make_caller`, which also converts the (awaited) result to plain data."""
+        """Return a callable that calls the task's function with a job's arguments, and makes the result serializable.
+
+        If the function returns an awaitable, its result is converted after it has been awaited.
+        """
         call, dumped = self.make_caller(function, api), self.adapter.dump_result
         if self.adapter.is_result_plain:
             return call
@@ -275,7 +294,10 @@ class Signature:
         return lambda params: function(**params)
 
     def _pop_positional(self, params: dict[str, Any]) -> list[Any]:
-        """Remove and return the leading arguments that can be passed by position without a gap."""
+        """Remove from `params` the arguments that can be passed by position, and return them in order.
+
+        The list ends at the first parameter that has no argument, unless there are values for `*args`.
+        """
         rest = params.pop(self._var_positional, ())
         positional: list[Any] = []
         for name, default in self._positional.items():

@@ -20,7 +20,10 @@ from .task import Task
 
 
 class NodePermitSource:
-    """A source of permits for one limit, which enqueues the empty jobs through one node."""
+    """The implementation of `Limit.take` for one limit and one node.
+
+    It waits for the limit by enqueueing jobs that do nothing but are subject to the limit.
+    """
 
     def __init__(self, node: Channel, limit: str) -> None:
         self._node = weakref.ref(node)  # a limit lasts as long as its module, and must not keep the node alive
@@ -33,26 +36,26 @@ class NodePermitSource:
         return node
 
     async def take(self, cost: int) -> None:
-        """Wait until the limit has allowed `cost` starts."""
+        """Wait until the limit has allowed `cost` jobs to start."""
         no_params: dict[str, Any] = {}
         for job in await enqueue_all(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", [no_params] * cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
-        """Block the calling thread until the limit has allowed `cost` starts."""
+        """Block the calling thread until the limit has allowed `cost` jobs to start."""
         deadline_s = None if timeout is None else time.monotonic() + timeout
         for job in [enqueue_soon(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", {}) for _ in range(cost)]:
             job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
 
 
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
-    """Return an empty task for each shared limit of the given tasks, by task name."""
+    """Return the internal tasks that implement `Limit.take`, by name: one for each named limit of the given tasks."""
     return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for owner in tasks for limit in owner.limits}
 
 
 def _start_of(limit: Limit) -> Task:
     async def begin() -> None:
-        """Count one call of Limit.take() against the limit."""
+        """Do nothing. Each job of this task counts one call of Limit.take() against the limit."""
 
     return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 

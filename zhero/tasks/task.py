@@ -104,7 +104,7 @@ class Task(TaskInternals):
         sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
         unique: Deduplication: True compares all arguments, a parameter name or a tuple of names compares only those,
             and a `Unique` gives full control. Enqueueing a duplicate returns the existing job.
-        middleware: Middleware that wraps each enqueue and each run of this task, inside the node's middleware. See
+        middleware: Middleware that wraps each enqueue call and each run of this task, inside the node's middleware. See
             `zhero.Middleware`.
         version: The version of this definition. If nodes have different versions, as during a rolling deploy, the
             highest one applies.
@@ -155,7 +155,8 @@ class Task(TaskInternals):
                 suggestion = options.suggest_option(field)
                 if suggestion is not None:
                     raise TaskInvalid(
-                        f"{label}: unknown option {field}; did you mean {suggestion}? (if not, rename the attribute)"
+                        f"{label}: unknown option {field}; did you mean {suggestion}? (if the attribute is not meant "
+                        "as an option, rename it)"
                     )
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
@@ -167,7 +168,7 @@ class Task(TaskInternals):
         task = super().__new__(cls)
         label = f"class {cls.__qualname__}"
         if cls.run is Task.run:
-            raise TaskInvalid(f"{label}: run is missing: write `async def run(self, ...)`")
+            raise TaskInvalid(f"{label}: the method `run` is missing: write `async def run(self, ...)`")
         attributes = {field: getattr(cls, field, None) for field in options.NAMES}
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         state = object.__new__(Task)
@@ -329,7 +330,7 @@ class Task(TaskInternals):
             clone._job_options = replace(clone._job_options, unique=task._unique_rule(unique))
         if clone._job_options.unique is not None and clone._job_options.key is not None:
             raise ParamsInvalid(
-                f"task {task.name}: id and unique cannot be combined, because the id already deduplicates the job"
+                f"task {task.name}: `id` and `unique` cannot be combined, because the id already deduplicates the job"
             )
         return cast("Self", clone if clone._instance is None else clone._instance)
 

@@ -16,9 +16,10 @@ from ..errors import ParamsInvalid
 from .signature import Signature
 
 DEFAULT_MAX_BYTES = 1000
-"""The maximum encoded size of a default value that takes part in deduplication.
+"""The maximum encoded size of a parameter's default value that is used when jobs are compared for duplicates.
 
-If a default is larger, a job that passes it explicitly is not a duplicate of a job that omits it.
+Normally, a job that passes a default value explicitly is a duplicate of a job that omits the argument. That does not
+hold for a default value that is larger than this limit.
 """
 
 
@@ -40,10 +41,10 @@ class Unique:
         then: What enqueueing a duplicate does. "keep" returns the existing job. "replace" gives a waiting job the new
             arguments and start time, or creates a second job if the first is running. "again" is like "replace", but
             the second job starts only after the first has finished. "raise" raises `AlreadyQueued`.
-        per: For "keep" and "raise": how long after its enqueue a job blocks duplicates even if it has succeeded, in
-            seconds or as a `timedelta`. With None, a job blocks duplicates until it finishes.
-        max_wait: For "replace" and "again": the longest time that replacements can postpone a job after its first
-            enqueue, in seconds or as a `timedelta`. None means no maximum.
+        per: For "keep" and "raise": for how long after a job was enqueued new jobs count as its duplicates, even if the
+            job has succeeded, in seconds or as a `timedelta`. With None, a job blocks duplicates until it finishes.
+        max_wait: For "replace" and "again": the longest time that replacements can postpone a job after it was first
+            enqueued, in seconds or as a `timedelta`. None means no maximum.
     """
 
     by: str | Collection[str] = ()
@@ -71,9 +72,9 @@ def parse_unique(value: object, parse_duration_ms: Callable[[object], int]) -> U
         raise ValueError(f"then={unique.then!r}: expected one of {', '.join(map(repr, get_args(DuplicatePolicy)))}")
     replaces = unique.then in ("replace", "again")
     if unique.per is not None and replaces:
-        raise ValueError(f"per requires then='keep' or 'raise', not then={unique.then!r}")
+        raise ValueError(f"`per` requires then='keep' or 'raise', not then={unique.then!r}")
     if unique.max_wait is not None and not replaces:
-        raise ValueError("max_wait requires then='replace' or 'again'")
+        raise ValueError("`max_wait` requires then='replace' or 'again'")
 
     def parse_duration(name: str, given: object) -> int:
         try:
@@ -103,7 +104,10 @@ def _parse_names(value: object) -> tuple[str, ...]:
 
 
 def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
-    """Return the rule with the encoded defaults of its parameters, so that an omitted argument equals its default."""
+    """Return a copy of the deduplication rule that includes the default values of the compared parameters.
+
+    A job that omits an argument is then a duplicate of a job that passes the default value.
+    """
     defaults: dict[str, Any] = {}
     for name, default in signature.defaults.items():
         if not rule.by or name in rule.by:
