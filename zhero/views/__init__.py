@@ -1,1 +1,1 @@
-"""Public views of the engine's state and events: snapshots, log lines, errors and redaction."""
+"""What users see of a node: snapshots of its state, events, log lines and errors, with sensitive values redacted."""

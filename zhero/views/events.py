@@ -86,7 +86,7 @@ class MemberEvent:
             - "lagging", "recovered": The member's event loop is delayed, or runs on time again.
             - "unresponsive", "responsive": The member sends heartbeats but answers no requests, or answers again.
             - "outdated": The member runs a zhero version that is too old for this cluster. `detail` is that version.
-            - "owner_changed": The member became the owner, the elected leader that holds the delayed queue.
+            - "owner_changed": The member became the elected leader (the owner), which manages the delayed queue.
         name: The member's name.
         id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.
         endpoint: The member's network address.
@@ -158,7 +158,8 @@ class NodeEvent:
         kind: The type of event.
 
             - "joined": The node became a member of the cluster.
-            - "paused", "confirmed": The process stalled and starts no jobs, or its membership was confirmed afterwards.
+            - "paused", "confirmed": The process stalled, so the node starts no jobs for now; or another member has
+              since confirmed that the node is still a member, so it starts jobs again.
             - "majority_lost", "majority_found": The node sees too few members to start or accept jobs, or sees enough
               again.
             - "reborn": The node rejoins, because other members had declared it dead.
@@ -185,7 +186,7 @@ class NodeEvent:
 
 @dataclass(frozen=True, slots=True)
 class EventsDropped:
-    """A gap in the event stream, caused by a reader that was too slow.
+    """An event that reports how many events were dropped because the application read the stream too slowly.
 
     Attributes:
         count: The number of events that were dropped at this point.
@@ -213,7 +214,7 @@ class Events:
 
     def __init__(self, buffer: int = BUFFER_MAX_COUNT) -> None:
         if buffer < 1:
-            raise ValueError("buffer must be 1 or more")
+            raise ValueError("`buffer` must be 1 or more")
         self._unread: deque[Event] = deque(maxlen=buffer)
         self._dropped = 0
         self._lock = threading.Lock()  # The reader and the node may be in different threads.
@@ -274,7 +275,7 @@ class Events:
 
 
 def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
-    """Convert a core event to its public event. Return None for events that are only logged."""
+    """Convert an internal event of the engine to a public event. Return None if the event is only logged."""
     match core_event:
         case engine_events.JobQueued(job, task, _, _, key):
             return _job_event("queued", job, key, task)

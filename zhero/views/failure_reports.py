@@ -1,8 +1,8 @@
-"""Reporting of failures that middleware cannot see to error trackers, such as Sentry.
+"""Reporting to error trackers, such as Sentry, of those job failures that middleware cannot see.
 
 Middleware sees only exceptions raised inside it. It misses timeouts, errors in child processes and jobs that finish
-because their node died. Each such failure is reported by one node: the worker reports a failed run, and the primary
-reports a job that finished as crashed or lost, because its worker may no longer exist.
+because their node died. Exactly one node reports each such failure. The node that ran the job reports a failed run. The
+node that stores the job (its primary) reports a crashed or lost job, because the node that ran it may no longer exist.
 
 Reporters are registered for the whole process, because the clients of error trackers are process-wide too.
 """
@@ -20,17 +20,20 @@ from ..core.schema.values import Disposition, Failure, Run, RunReport, Status
 from ..diagnostics.logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"
-"""Attribute of log records about a finished job, so that a tracker can avoid reporting its failure twice."""
+"""The name of an attribute that marks the log records about finished jobs.
+
+An error tracker can ignore these records, so that it does not report a job's failure twice.
+"""
 
 _REPORTED_BY_PRIMARY = {
     Status.CRASHED: Failure("JobCrashed", "the process that ran the job died"),
-    Status.LOST: Failure("JobLost", "the job was lost with its node and will not run again"),
+    Status.LOST: Failure("JobLost", "the job was lost when its node died, and will not run again"),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class FailureReport:
-    """A failed run or job. The texts in `failure` are already redacted."""
+    """A description of a failed run or job, for an error tracker. The texts in `failure` are already redacted."""
 
     task: str
     job_id: str
@@ -43,7 +46,7 @@ REPORTERS: set[Callable[[FailureReport], None]] = set()
 
 
 def report_run(run: Run, finished: RunReport) -> None:
-    """Report a run on this worker if it failed."""
+    """Report a finished run of a job on this node to the error trackers, if the run failed."""
     status, failure = finished.outcome.status, finished.outcome.failure
     if failure is None:
         return
@@ -59,7 +62,10 @@ def report_run(run: Run, finished: RunReport) -> None:
 
 
 def report_finished(event: JobFinished) -> None:
-    """Report a job of this primary if it crashed, was lost, or is a workflow step that could not start."""
+    """Report a finished job to the error trackers if it crashed, was lost, or is a workflow step that could not start.
+
+    The job's primary calls this function.
+    """
     # No worker ran a step that could not start, so none has reported it.
     default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:

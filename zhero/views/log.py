@@ -1,4 +1,4 @@
-"""Formatting of core events as log lines, used by both the node and the simulator.
+"""Formatting of the engine's events as log lines, for both the node and the simulator.
 
 A line has the form `MARK fixed phrase key=value ...`, optionally followed by a colon and an explanation. The mark is
 `·` for routine events and `!` for events that need an operator's attention. For a task with `announce=False`, only
@@ -105,7 +105,8 @@ def sanitize_untrusted(text: str) -> str:
 def format_event(event: EngineEvent) -> tuple[int, str] | None:
     """Return the `logging` level and text for an event, or None if it is not logged.
 
-    The text is one line without control characters. A traceback follows it indented, so it cannot forge a log line.
+    The text is one line without control characters. If a traceback follows that line, the traceback is indented, so
+    that no part of it can look like a separate log line.
     """
     entry = _format_unescaped(event)
     if entry is None:
@@ -149,7 +150,9 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             where_field = f" where={format_where(where)!r}" if format_where(where) else ""
             if is_resumed:
                 return logging.INFO, f"· task resumed task={task}{where_field}"
-            end = f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until it is resumed"
+            end = (
+                f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until the task is resumed"
+            )
             return logging.WARNING, f"! task paused task={task}{where_field} since={since_ms}ms{end}"
         case OccurrenceSkipped(task, due_at_ms, reason):
             return logging.WARNING, f"! scheduled run skipped task={task} due={format_timestamp(due_at_ms)}: {reason}"
@@ -161,10 +164,14 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
                 f"! task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start",
             )
         case TaskMixed(task, others, functions):
-            text = f"! task definitions differ task={task} differing_members={others}: the highest version is used"
+            text = (
+                f"! task definitions differ task={task} differing_members={others}: the definition with the highest "
+                "`version` is used"
+            )
             if functions:
                 text += (
-                    f"; the name refers to {' and '.join(functions)}; if these are separate programs, "
+                    f"; the task name refers to the functions {' and '.join(functions)}; if these are separate "
+                    "programs, "
                     "give each its own cluster (ZHERO_CLUSTER)"
                 )
             return logging.WARNING, text
@@ -172,10 +179,14 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             return (
                 logging.WARNING,
                 f"! task function replaced task={task} missing={function} replacement={replacement}: "
-                "no worker has the function that the jobs were enqueued for, so they run the replacement",
+                "no worker has the function that the jobs were enqueued for, so the jobs run the replacement function",
             )
         case DeadLetterDropped(job, task):
-            return logging.WARNING, f"! dead letter dropped task={task} id={format_job_id(job)}: the store is full"
+            return (
+                logging.WARNING,
+                f"! dead letter dropped task={task} id={format_job_id(job)}: the store is full, so it cannot keep "
+                "more failed jobs",
+            )
         case ReportIgnored(job, attempt):
             return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"
         case PeerOutdated(member):
@@ -226,7 +237,8 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
         case ProcessPaused(duration_ms):
             return (
                 logging.WARNING,
-                f"! node stalled duration={duration_ms}ms: it starts no jobs until a peer confirms its membership",
+                f"! node stalled duration={duration_ms}ms: this node starts no jobs until a peer confirms that it is "
+                "still a member",
             )
         case MembershipConfirmed():
             return logging.INFO, "· membership confirmed: this node starts jobs again"
@@ -258,8 +270,9 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
         case JobsInDoubt(name, jobs):
             return (
                 logging.WARNING,
-                f"! jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on that "
-                "node; they wait until it returns, or until you run `zhero retry ID` or `zhero cancel ID`",
+                f"! jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on the "
+                "lost "
+                "node; they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`",
             )
         case Recovered(jobs, replicas):
             return logging.INFO, f"· journal recovered jobs={jobs} replicas={replicas}"
@@ -271,14 +284,17 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
                 "! journal disk full: new jobs are refused and running jobs continue; free space or raise the quota",
             )
         case DiskFailed(reason):
-            return logging.ERROR, f"! journal failed: {reason}; its contents are unknown, so this node must stop"
+            return (
+                logging.ERROR,
+                f"! journal failed: {reason}; the journal's contents are now unknown, so this node must stop",
+            )
         case JournalLate(is_over=True):
             return logging.INFO, "· journal caught up"
         case JournalLate():
             return (
                 logging.WARNING,
                 "! journal writes are delayed (overloaded CPU, or a slow or full disk): jobs are still accepted, but "
-                "the newest are lost if all nodes stop before the journal catches up",
+                "the newest jobs are lost if all nodes stop before the journal catches up",
             )
         case JournalLost(reason):
             return logging.WARNING, f"! journal failed: {reason}; this node continues without a journal"
@@ -289,7 +305,7 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
 
 
 def _member_fields(member: MemberInfo) -> str:
-    """Return the log fields that identify a member. They include its id, because names need not be unique."""
+    """Return the log fields that identify a member: its name and also its id, because names need not be unique."""
     return f"node={member.name} node_id={member.incarnation.node.hex()[:8]}"
 
 

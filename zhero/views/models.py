@@ -88,7 +88,7 @@ class JobView:
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
-        """Build a view from the core's description of a job.
+        """Create a `JobView` from the engine's internal description of a job.
 
         Args:
             info: The job, as the core reports it.
@@ -172,18 +172,18 @@ class MemberView:
         endpoint: The network address at which other members reach the node.
         pid: The id of the node's process.
         version: The version of zhero that the node runs.
-        owner: Whether the member is the owner, the elected leader that holds the delayed queue.
+        owner: Whether the member is the elected leader, which manages the delayed queue.
         slots: The number of jobs that the member can run concurrently.
         busy: The number of jobs that are currently assigned to the member.
         tasks: The names of the tasks that the member can run.
         standing: The member's state: "alive", "suspect", "dead" or "left".
-        joined: The member's join number. The oldest member has the lowest.
+        joined: The member's position in the order of joining. The oldest member has the lowest number.
         lagging: Whether the member is alive but its event loop is delayed.
         silent_ms: The time since the member was last seen.
         is_me: Whether the member is the node in this process that served the query.
         degraded: The number of the member's jobs that are under-replicated.
-        fenced: Whether the member sees too few others for `partition="majority"`, so it neither starts nor accepts
-            jobs.
+        fenced: Whether the member neither starts nor accepts jobs, because it uses `partition="majority"` and cannot
+            reach a majority of the members.
         answered: Whether the member replied to the query. If not, the other fields come from its peers.
     """
 
@@ -207,7 +207,7 @@ class MemberView:
 
     @classmethod
     def of(cls, status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
-        """Build a view from the core's description of a member.
+        """Create a `MemberView` from the engine's internal description of a member.
 
         Args:
             status: The member, as the core reports it.
@@ -266,7 +266,7 @@ class PlanView:
 
     @classmethod
     def of(cls, info: ScheduleInfo) -> PlanView:
-        """Build a view from the core's description of a schedule."""
+        """Create a `PlanView` from the engine's internal description of a schedule."""
         is_cron = info.frequency_ms == CRON_FREQUENCY_MS
         cron, zone = split_zone(info.cron) if is_cron else (None, None)
         return cls(
@@ -299,7 +299,7 @@ class ClusterView:
         degraded: The number of under-replicated jobs on all members.
         silent: The names of members that did not reply. Their jobs are not counted.
         mixed: The tasks that members define differently.
-        pauses: The active pauses.
+        pauses: The tasks that are currently paused with `pause`.
         waits_ms: The longest time that any ready job has been waiting, or 0 if none is waiting.
         limited: The number of jobs that wait for each limit, by limit name. A task's own limit is named after the task,
             as in `sync()`.
@@ -320,7 +320,7 @@ class ClusterView:
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
-        """Build a view from the core's status report."""
+        """Create a `ClusterView` from the engine's internal description of the cluster."""
         return cls(
             members=tuple(MemberView.of(member, silent=status.unreachable) for member in status.members),
             queues=cast("dict[QueueName, int]", dict(status.queues)),
@@ -338,7 +338,7 @@ class ClusterView:
 
     @property
     def owner(self) -> MemberView | None:
-        """The elected leader that holds the delayed queue, or None while the leader is unknown."""
+        """The elected leader, which manages the delayed queue, or None while the leader is unknown."""
         return next((member for member in self.members if member.owner), None)
 
     def to_dict(self) -> dict[str, Any]:
@@ -348,7 +348,7 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class StatsView:
-    """Job counters since the current members started.
+    """The job counters of the cluster. Each member counts from the time at which it started.
 
     The counters are "enqueued", "started", "succeeded", "retried", "dead" and "cancelled".
 
@@ -366,7 +366,7 @@ class StatsView:
 
     @classmethod
     def of(cls, stats: Stats) -> StatsView:
-        """Build a view from the core's counters."""
+        """Create a `StatsView` from the engine's internal counters."""
         return cls(
             totals=dict(stats.totals),
             tasks={task: dict(counts) for task, counts in stats.tasks.items()},
@@ -417,7 +417,7 @@ def _fields_to_dict(view: View) -> dict[str, Any]:
 def _decode_params(data: bytes) -> dict[str, Any]:
     """Decode job arguments, or return an empty dict if that fails.
 
-    Another version may have encoded them, and the job must still be visible.
+    A different version of zhero may have encoded the arguments, and job lists must still show the job.
     """
     try:
         params = decode(data)

@@ -27,8 +27,8 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
     Status.CRASHED: (JobCrashed, "crashed: the process that ran it died"),
     Status.LOST: (
         JobLost,
-        "is lost: its node died or stopped while it may have been running, and it must not start twice "
-        "(delivery='at_most_once'); check its effects before you enqueue it again",
+        "is lost: its node died or stopped while the job may have been running, and the job must not start twice "
+        "(delivery='at_most_once'); check whether the job took effect before you enqueue it again",
     ),
     Status.SKIPPED: (JobFailed, "was skipped: no member could run it"),
 }
@@ -50,9 +50,14 @@ def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
 
 
 def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
-    """Return the exception for one member's child job of a broadcast. No other member can run that job."""
+    """Return the exception for a broadcast job (`scope="all"`) that did not succeed on one member.
+
+    If that member died or left, the exception is `JobLost`, because no other member can run the job in its place.
+    """
     if outcome.status is Status.LOST:
-        return JobLost(f"{task} is lost: {member} died or left before it finished (job {job_id})", job_id=job_id)
+        return JobLost(
+            f"{task} is lost: {member} died or left before it finished the job (job {job_id})", job_id=job_id
+        )
     return error_from_outcome(outcome, job_id, task)
 
 
@@ -89,7 +94,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
     def of(
         cls, parts: Sequence[ChildResult], job_id: str, task: str, load: Callable[[Any], Any] | None = None
     ) -> Outcomes[Any]:
-        """Build the outcomes of a broadcast from its finished child jobs.
+        """Create the `Outcomes` of a broadcast job from the results of the individual members.
 
         Args:
             parts: The finished child jobs, one for each member.

@@ -16,7 +16,7 @@ from .redaction import safe_repr
 
 @dataclass(frozen=True, slots=True)
 class PauseView:
-    """A pause of a task. Matching jobs are accepted but do not start.
+    """A pause rule, which `pause()` creates. Jobs that match the rule are accepted but do not start.
 
     Attributes:
         name: The name of the task.
@@ -32,7 +32,7 @@ class PauseView:
 
     @classmethod
     def of(cls, pause: Pause) -> Self:
-        """Build a view from the core's record of a pause."""
+        """Create a `PauseView` from the engine's internal record of a pause rule."""
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
         return cls(pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until)
 
@@ -41,7 +41,10 @@ class PauseView:
 
 
 def decode_where(where: bytes) -> dict[str, Any]:
-    """Decode the argument filter of a pause. Return an empty dict if that fails, as it may across versions."""
+    """Decode the argument values by which a pause rule selects jobs.
+
+    Return an empty dict if decoding fails, which can happen if another version of zhero encoded the values.
+    """
     try:
         return cast("dict[str, Any]", decode(where))
     except ParamsInvalid:
@@ -49,7 +52,7 @@ def decode_where(where: bytes) -> dict[str, Any]:
 
 
 def format_where(where: bytes) -> str:
-    """Format the argument filter of a pause on one line. Return "" if the pause covers all jobs."""
+    """Format the argument values by which a pause rule selects jobs. Return "" if the rule applies to all jobs."""
     return "" if where == NO_PARAMS else _format_params(decode_where(where))
 
 

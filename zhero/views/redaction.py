@@ -19,11 +19,17 @@ from urllib.parse import quote, quote_plus
 HIDDEN = "(hidden)"
 """The placeholder for a redacted value."""
 SUBSTRING_MIN_LENGTH = 4
-"""The length below which a value matches only as a whole word, so that a secret `1` does not hide every digit 1."""
+"""The minimum length at which a sensitive value is also hidden inside longer words.
+
+A shorter value is hidden only as a whole word. Otherwise the sensitive value `1` would hide every digit 1 in the text.
+"""
 LEAVES_MAX_COUNT = 1_000
-"""The maximum number of scalar values to search for. If the arguments have more, the whole text is hidden."""
+"""The maximum number of scalar values that a `Redactor` searches for in a text.
+
+If the sensitive arguments contain more values, the whole text is hidden.
+"""
 DATA_MAX_DEPTH = 10
-"""Depth to which nested data is searched; anything deeper is hidden."""
+"""The maximum depth to which nested data is searched for sensitive values. Anything deeper is hidden entirely."""
 
 
 _SECRET_KEY_PATTERN = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # A shorter match may be a file name.
@@ -46,7 +52,7 @@ def safe_repr(value: object) -> str:
 
 
 def redact_params(params: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """Return a copy of the arguments with `HIDDEN` in place of the named ones."""
+    """Return a copy of the job arguments in which the value of each argument in `names` is replaced by `HIDDEN`."""
     return {key: HIDDEN if key in names else value for key, value in params.items()}
 
 
@@ -92,7 +98,10 @@ class Redactor:
         return _replace_ranges(text, sorted(ranges))
 
     def redact_data(self, value: object, depth: int = DATA_MAX_DEPTH) -> Any:
-        """Return a redacted copy of nested data. An object whose `repr` shows a value is replaced by redacted text."""
+        """Return a copy of nested data in which sensitive values are hidden.
+
+        If the `repr` of an object contains a sensitive value, the object is replaced by its redacted `repr`.
+        """
         if isinstance(value, str):
             return self.redact(value)
         if not depth:
@@ -126,7 +135,10 @@ def _replace_ranges(text: str, ranges: list[tuple[int, int]]) -> str:
 
 
 def _partial_match_length(text: str, value: str, end: str) -> int:
-    """Return how many characters at the given end of a truncated text are a fragment of the value."""
+    """Return the length of the fragment of `value` that remains where `text` was truncated.
+
+    `end` is the side at which the text was truncated: "begin" or "end".
+    """
     for length in range(min(len(value) - 1, len(text)), 0, -1):
         if text.startswith(value[-length:]) if end == "begin" else text.endswith(value[:length]):
             return length
@@ -134,7 +146,10 @@ def _partial_match_length(text: str, value: str, end: str) -> int:
 
 
 def _text_forms(leaf: object) -> Iterator[str]:
-    """Yield the forms in which a scalar may appear in text. Booleans and None reveal nothing, so they have none."""
+    """Yield the ways in which a scalar value may be written in a text, such as its `repr` or its URL-encoded form.
+
+    Nothing is yielded for booleans and None, because they reveal no secret.
+    """
     if isinstance(leaf, bytes):
         yield leaf.decode(errors="backslashreplace")
         yield repr(leaf)[2:-1]

@@ -1,4 +1,4 @@
-"""Conversion of the core's refusals to the exceptions that callers receive."""
+"""Conversion of the engine's `Refused` replies to the exceptions that callers receive."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
 
 
 def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
-    """Return the exception for a request that the core refused.
+    """Return the exception for a request that the engine refused.
 
     Args:
         refused: The refusal. Its detail is the task name, job id or limit concerned.
@@ -54,7 +54,7 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroErr
     if refused.reason is Refusal.ALREADY_QUEUED and parse_job_id(refused.detail) is not None:
         existing_id = refused.detail
         return AlreadyQueued(
-            f"this is a duplicate of unique job {existing_id}, so nothing was enqueued", job_id=existing_id
+            f"the new job is a duplicate of unique job {existing_id}, so nothing was enqueued", job_id=existing_id
         )
     error_class, template = _ERRORS[refused.reason]
     return error_class(template.format(refused.detail))
