@@ -20,15 +20,24 @@ from ..settings.resolve import Settings
 Level = Literal["ok", "warning", "problem"]
 
 MIN_VERSIONS = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
-"""The oldest supported versions."""
+"""The oldest supported version of Python and of each library that zhero needs."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
-"""Thresholds for clock skew. Skew matters because the node that accepts a job converts `run_at` with its own clock."""
+"""The clock differences between hosts at which `zhero doctor` reports a warning and a problem.
+
+The difference matters because the node that accepts a job converts `run_at` with its own clock.
+"""
 DESCRIPTORS_BASE, DESCRIPTORS_PER_MEMBER = 64, 8
-"""The file descriptors that a node needs. It uses 20 plus 5 or 6 per member, and the application uses some too."""
+"""The number of file descriptors that a node's process needs: a base amount, plus an amount for each member.
+
+A node itself uses about 20, plus 5 or 6 for each member. The rest is for the application.
+"""
 FREE_WARNING_BYTES, FREE_PROBLEM_BYTES = 256 * 1024 * 1024, 16 * 1024 * 1024
-"""Thresholds for free space on the journal disk. On a full disk, a node frees a few MiB to record running jobs."""
+"""The amounts of free space on the journal's disk below which `zhero doctor` reports a warning and a problem.
+
+When the disk is full, a node frees a few MiB so that it can still record the jobs that are running.
+"""
 HEADROOM_MEMBER_COUNT = 50
-"""The cluster size for which the descriptor limit should suffice, even if the cluster is smaller now."""
+"""The number of members for which the limit on open files should be sufficient, even if the cluster is smaller now."""
 
 
 # --- observations -----------------------------------------------------------------------------------------------------
@@ -71,7 +80,7 @@ class SeedState:
 
 @dataclass(frozen=True, slots=True)
 class JournalDisk:
-    """The journal directory of nodes started here, and the free space on its disk."""
+    """The directory that holds the journals of this project's nodes, and the free space on its disk."""
 
     path: str
     free_bytes: int
@@ -110,7 +119,7 @@ class NodeProbe:
 
 @dataclass(frozen=True, slots=True)
 class SetupState:
-    """The observations that require valid settings.
+    """The observations of `zhero doctor` that can be made only if the settings are valid.
 
     Attributes:
         settings: The resolved settings.
@@ -141,7 +150,7 @@ class SetupState:
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """Everything that the probes observed.
+    """Everything that `zhero doctor` has observed about this host and the cluster.
 
     Attributes:
         versions: The versions of Python, zhero and its libraries, by name.
@@ -179,7 +188,12 @@ def evaluate(observations: Observations) -> list[Finding]:
     findings = [_check_versions(observations.versions)]
     if isinstance(observations.setup, str):
         findings.append(
-            Finding("settings", "problem", observations.setup, "fix this first; dependent checks were skipped")
+            Finding(
+                "settings",
+                "problem",
+                observations.setup,
+                "fix this first; the checks that need valid settings were skipped",
+            )
         )
         findings.append(_check_descriptors(observations.descriptors, 1))
         return findings
@@ -191,7 +205,7 @@ def evaluate(observations: Observations) -> list[Finding]:
         _check_runtime_dirs(setup.runtime_dirs),
     ]
     if setup.secret_warning:
-        advice = "run chmod 600 on it, unless it is mounted in a container that has no other users"
+        advice = "run chmod 600 on the file, unless it is mounted in a container that has no other users"
         findings.append(Finding("secret", "warning", setup.secret_warning, advice))
     findings += [
         Finding("runtime file", "warning", f"{file} is not a valid node entry", "remove it")
@@ -201,8 +215,8 @@ def evaluate(observations: Observations) -> list[Finding]:
         Finding(
             f"entry {local.entry.name}",
             "warning",
-            f"left behind by process {local.entry.pid}, which no longer exists",
-            "zhero doctor --fix removes it",
+            f"this registration file was left behind by process {local.entry.pid}, which no longer exists",
+            "`zhero doctor --fix` removes the file",
         )
         for local in stale_entries(setup)
     ]
@@ -215,7 +229,7 @@ def evaluate(observations: Observations) -> list[Finding]:
 
 
 def stale_entries(setup: SetupState) -> list[LocalEntry]:
-    """Return the entries of nodes whose process no longer exists and whose endpoint does not respond."""
+    """Return the registrations of local nodes whose process no longer exists and whose endpoint does not respond."""
     return [
         local
         for local in setup.entries
@@ -261,7 +275,10 @@ def _check_descriptors(limit: int | None, members: int) -> Finding:
     advice = f"raise the limit of open files: ulimit -n {max(4096, 2 * recommended)}"
     if limit < needed:
         return Finding(
-            "descriptors", "problem", f"the limit is {limit} open files, but {members} members need {needed}", advice
+            "descriptors",
+            "problem",
+            f"the limit is {limit} open files, but {members} members need {needed} open files",
+            advice,
         )
     return Finding(
         "descriptors",
@@ -302,8 +319,9 @@ def _check_bind(setup: SetupState) -> Finding:
             return Finding(
                 "bind",
                 "problem",
-                f"{bind} is reachable only from this host, so the remote seed {remote_seeds[0]} cannot connect back",
-                "bind to an address that the seed can reach (use insecure = true only in a fully trusted network)",
+                f"{bind} is reachable only from this host, so the node to join, {remote_seeds[0]}, cannot connect back",
+                "bind to an address that the other host can reach (use insecure = true only in a fully trusted "
+                "network)",
             )
     if not setup.bind_error:
         return Finding("bind", "ok", f"{bind} is free" if port else f"{bind}: any free port")
@@ -321,7 +339,10 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
     what = f"seed {seed.name}"
     if seed.error:
         return Finding(
-            what, "problem", f"the name cannot be resolved ({seed.error})", "check its spelling and the DNS server"
+            what,
+            "problem",
+            f"the name cannot be resolved ({seed.error})",
+            "check the spelling of the host name and the DNS server",
         )
     tried = {endpoint: setup.results[endpoint] for endpoint in seed.endpoints if endpoint in setup.results}
     failed = {endpoint: result for endpoint, result in tried.items() if result.error}
@@ -334,10 +355,13 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
         found = f"{len(failed)} of {len(tried)} addresses do not respond: {summary}"
         return Finding(what, "warning", found, "this is normal while those nodes start or stop")
     if all(result.refused for result in failed.values()):
-        advice = "start a node there, or join a running one; a node that reaches no seed starts alone after 5 s"
+        advice = (
+            "start a node there, or join a running node; a node that reaches no address in `join` starts alone after "
+            "5 s"
+        )
     else:
-        advice = f"check that a node of cluster {setup.cluster.name} runs there, and that no firewall blocks it"
-    return Finding(what, "problem", summary or "resolves to no address", advice)
+        advice = f"check that a node of cluster {setup.cluster.name} runs there, and that no firewall blocks the port"
+    return Finding(what, "problem", summary or "the name resolves to no address", advice)
 
 
 def _check_nodes(setup: SetupState, version: str) -> Iterator[Finding]:
@@ -362,7 +386,7 @@ def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Fi
     level: Level = "ok"
     if result.version != version:
         level = "warning"
-        advice.append(f"this command is zhero {version}: run the same version everywhere")
+        advice.append(f"this command uses zhero {version}, but the node does not: run the same version everywhere")
     if result.ahead_ms is not None:
         off_ms = max(0, abs(result.ahead_ms) - result.uncertainty_ms)
         direction = "ahead" if result.ahead_ms > 0 else "behind"
@@ -372,11 +396,13 @@ def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Fi
         )
         if off_ms > CLOCK_WARNING_MS:
             level = "problem" if off_ms > CLOCK_PROBLEM_MS else "warning"
-            advice.append("synchronize the clocks with NTP, then restart the node: it reads its clock only at startup")
+            advice.append(
+                "synchronize the clocks with NTP, then restart the node: a node reads the system clock only at startup"
+            )
     if result.members is None:
         level = "problem"
-        found.append("it does not report its member list")
-        advice.append("check its log, or restart it")
+        found.append("the node does not report its member list")
+        advice.append("check the node's log, or restart the node")
     return Finding(f"node {result.name}", level, ", ".join(found), "; ".join(advice))
 
 
@@ -385,12 +411,15 @@ def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lag
     if is_lagging:
         found = f"{endpoint} {result.error}; peers still receive its heartbeats, so its event loop is blocked"
         return Finding(
-            f"node {name}", "problem", found, "its log names the job that blocks it; use a thread or a process"
+            f"node {name}",
+            "problem",
+            found,
+            "the node's log names the job that blocks the loop; run that job in a thread or a process",
         )
     if result.refused:
-        advice = "it has just stopped, or it listens at another address: check its advertise setting"
+        advice = "the node has just stopped, or it listens at another address: check its `advertise` setting"
     else:
-        advice = "it may be stopped or overloaded, or a firewall may block it"
+        advice = "the node may be stopped or overloaded, or a firewall may block it"
     return Finding(f"node {name}", "problem", f"{endpoint} {result.error}", advice)
 
 
@@ -405,10 +434,10 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
             "cluster",
             "problem",
             f"nodes do not agree on the member list: {summary}",
-            "check that they can reach each other (addresses, firewall); connected nodes agree within seconds",
+            "check that the nodes can reach each other (addresses, firewall); connected nodes agree within seconds",
         )
     count = len(next(iter(views.values())))
-    summary = f"{count} members, and all responding nodes agree" if count > 1 else "one member"
+    summary = f"{count} members, and all responding nodes agree on the member list" if count > 1 else "one member"
     suspects = sorted({name for result in responses for name in result.suspects})
     if suspects:
         return Finding(
@@ -420,12 +449,15 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
             "cluster",
             "warning",
             f"{summary}; {', '.join(silent)} did not reply to other members",
-            "check the log there",
+            "check the logs of those members",
         )
     lagging = sorted({name for result in responses for name in result.lagging})
     if lagging:
         return Finding(
-            "cluster", "warning", f"{summary}; the event loop is lagging on {', '.join(lagging)}", "check the log there"
+            "cluster",
+            "warning",
+            f"{summary}; the event loop is lagging on {', '.join(lagging)}",
+            "check the logs of those members",
         )
     return Finding("cluster", "ok", summary)
 

@@ -32,7 +32,7 @@ from .top import top
 from .ui import ui
 
 RESULT_TIMEOUT_S = 5.0
-"""The timeout for fetching the outcome of a job that is no longer in any queue."""
+"""The timeout for fetching the result of a job that has already finished."""
 
 _STATE_BY_ERROR: dict[type[JobFailed], str] = {
     JobCancelled: "cancelled",
@@ -49,7 +49,7 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     options = NO_OPTIONS.updated(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
     job = await enqueue_from_shell(client, args.name, args.json, dict(args.params), options)
     if job.existed:
-        print_notice("this is a duplicate of an existing unique job, so that job is used")
+        print_notice("the job is a duplicate of an existing unique job, so the existing job is used instead")
     if not args.wait:
         print(job.id)
         return True
@@ -72,7 +72,10 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _return_value(result: object) -> object:
-    """Return what the task's function returned. The job of a Django task wraps it in a record."""
+    """Return the value that a task's function returned, given the result of its job.
+
+    The result of a Django task's job is a dict that contains this value along with other details.
+    """
     match result:
         case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
             return cast("dict[str, object]", result).get("value")
@@ -97,21 +100,23 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
     for member in view.members:
         if member.fenced:
             print_notice(
-                f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it does"
+                f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it can "
+                "reach a majority again"
             )
     for task in view.missing:
         print_notice(
-            f"jobs are waiting for {task}, but no member defines it: was it renamed? (`zhero jobs --name {task}`)"
+            f"jobs are waiting for {task}, but no member defines it: was the task renamed? (`zhero jobs --name {task}`)"
         )
     for task in view.mixed:
         print_notice(
-            f"members have different definitions of {task}: the highest version is used; on a tie, the owner's"
+            f"members have different definitions of {task}: the highest version is used; if the versions are equal, "
+            "the elected leader's definition is used"
         )
     return True
 
 
 def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[tuple[Path, str]]:
-    """Yield the folder and a job count, as text, for each journal that has jobs but no running node."""
+    """Yield each journal folder that still holds jobs but that no running node uses, with a text such as "3 jobs"."""
     alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
         for folder in unlocked_slots(slots):
@@ -239,7 +244,7 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _limit(args: argparse.Namespace) -> int | None:
-    """Return the maximum number of jobs to list. JSON output is for programs, so it has no default limit."""
+    """Return the maximum number of jobs to list. With `--json`, the default is no limit, because programs read it."""
     return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
 
 
@@ -249,7 +254,11 @@ def _note_more_pages(page: JobViews) -> None:
 
 
 def _queue_label(job: JobView) -> str | None:
-    """Return the job's queue, or "doubtful" if the job waits for an operator or for a lost member to return."""
+    """Return the text for a job's QUEUE column: the name of its queue, or "doubtful".
+
+    "doubtful" marks an at-most-once job that may already have started on a lost member. Such a job waits until the
+    member returns or an operator decides.
+    """
     return "doubtful" if job.state == "doubtful" else job.queue
 
 
@@ -287,7 +296,7 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         stack = await client.stack(args.id)
         print(printable_lines(stack))
         return _report_if_failed(
-            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node"
+            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
         )
     try:
         view = await client.job(args.id)
@@ -337,7 +346,7 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
 
 
 def _format_progress(job: JobView) -> str | None:
-    """Format a job's progress, such as `40/200 page 40`, and the steps that it waits for."""
+    """Format a job's progress as `DONE/TOTAL TEXT`, followed by any workflow steps that the job waits for."""
     waits = f"waits for {', '.join(job.waits_for)}" if job.waits_for else None
     if job.progress is None:
         return waits

@@ -14,7 +14,7 @@ from .probes import observe
 
 
 def doctor(args: argparse.Namespace) -> bool:
-    """Run the checks, remove stale entries if `--fix` is given, and print the findings.
+    """Run the checks and print the findings. With `--fix`, also remove the registration files of dead nodes.
 
     Returns:
         True if no check found a problem.

@@ -1,7 +1,7 @@
 """`zhero generate`: create the file of a new task, and a passing test for it.
 
-For example, `zhero generate say_hello` writes `tasks/say_hello.py` and `tests/test_say_hello.py`. If either file
-exists, the command writes neither.
+For example, `zhero generate say_hello` writes `tasks/say_hello.py` and `tests/test_say_hello.py`. If one of these files
+already exists, the command writes nothing.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
 
 
 def _format_options(scope: str, frequency_ms: int) -> str:
-    """Return the parenthesized arguments of the decorator, or "" if every option has its default value."""
+    """Return the options for `@zhero.task` as source code in parentheses, or "" if all options have their defaults."""
     arguments = [] if scope == "any" else [f'scope="{scope}"']
     if frequency_ms:
         unit, unit_ms = next((unit, unit_ms) for unit, unit_ms in _UNITS_MS.items() if frequency_ms % unit_ms == 0)

@@ -25,7 +25,8 @@ from ..views.redaction import redact_keys
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
 REFRESH_MIN_S, REFRESH_MAX_S = 0.1, 3600
-"""Bounds of the refresh interval of `zhero top`. Each refresh queries every member."""
+"""The minimum and maximum refresh interval of `zhero top`. There is a minimum because a refresh queries every member.
+"""
 
 
 class Parser(argparse.ArgumentParser):
@@ -35,7 +36,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"zhero: {printable(redact_keys(self._with_suggestion(message)))} (see {self.prog} --help)\n")
 
     def _with_suggestion(self, message: str) -> str:
-        """Add the closest known command or option to an error message about an unknown one."""
+        """Add a "did you mean" suggestion to an error message about an unknown command or option."""
         known = list(commands_of(self))
         unknown = re.match(r"argument COMMAND: invalid choice: '([^']*)'", message)
         if unknown is not None:
@@ -98,7 +99,9 @@ def build_parser(version: str) -> Parser:
     job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
     members = add("members", "list the members of the cluster", "zhero members")
     schedules = add("schedules", "list the schedules and their next runs", "zhero schedules")
-    stats = add("stats", "show job counters since the members started", "zhero stats")
+    stats = add(
+        "stats", "show how many jobs were enqueued, succeeded or failed since the members started", "zhero stats"
+    )
     for query_command in (jobs, failed):
         query_command.add_argument("--name", metavar="TASK", help="list only jobs of this task")
         query_command.add_argument(
@@ -131,7 +134,7 @@ def build_parser(version: str) -> Parser:
             target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
         _add_connection_options(command)
     for name, help_text in (
-        ("stop-task", "stop the schedule of a periodic task, even during a run"),
+        ("stop-task", "stop the schedule of a periodic task, even while the task is running"),
         ("start-task", "restart the stopped schedule of a periodic task"),
     ):
         command = add(name, help_text, f"zhero {name} say_hello")
@@ -141,7 +144,7 @@ def build_parser(version: str) -> Parser:
     _add_plan(add("plan", "create, change or remove a named schedule", _PLAN_EXAMPLE))
     help_text = "pause a task: its jobs are still accepted, but do not start"
     pause = add("pause", help_text, "zhero pause send_email -p customer=7 --for 1h")
-    help_text = "length of the pause, such as 90s, 10m, 1h or 2d; default: until resumed"
+    help_text = "how long to pause the task, such as 90s, 10m, 1h or 2d; default: until it is resumed"
     pause.add_argument("--for", dest="for_s", type=_parse_duration, metavar="DURATION", help=help_text)
     resume = add("resume", "resume a paused task", "zhero resume send_email -p customer=7")
     for command in (pause, resume):
@@ -154,7 +157,7 @@ def build_parser(version: str) -> Parser:
     destination = keygen.add_mutually_exclusive_group()
     help_text = "write the secret to this file, readable only by you; default: print it"
     destination.add_argument("file", nargs="?", type=Path, metavar="FILE", help=help_text)
-    help_text = "write a private key for one node to this file instead, and print its public key"
+    help_text = "instead of a shared secret, write a private key for one node to this file, and print its public key"
     destination.add_argument("--node", type=Path, metavar="FILE", help=help_text)
     config = add("config", "show each setting, its value and where it was set", "zhero config")
     output_format = config.add_mutually_exclusive_group()
@@ -166,11 +169,17 @@ def build_parser(version: str) -> Parser:
     ui = add("ui", "serve the dashboard and open it in a browser, until Ctrl-C", "zhero ui")
     _add_web(ui, "--port", "serve the dashboard at this address; default: a free port")
     ui.add_argument("--no-browser", action="store_true", help="print the URL without opening a browser")
-    ui.add_argument("--print-token", action="store_true", help="print the token of a mounted dashboard and exit")
+    ui.add_argument(
+        "--print-token",
+        action="store_true",
+        help="print the access token of the dashboard that your application serves, and exit",
+    )
     ui.add_argument("--read-only", action="store_true", help="disable all actions in the dashboard")
     _add_connection_options(ui)
     doctor = add("doctor", "check this host and the cluster for problems, and suggest fixes", "zhero doctor")
-    doctor.add_argument("--fix", action="store_true", help="remove entries of dead nodes from the runtime directory")
+    doctor.add_argument(
+        "--fix", action="store_true", help="remove the registration files of dead nodes from the runtime directory"
+    )
     doctor.add_argument("--json", action="store_true", help=_JSON_HELP)
     _add_connection_options(doctor)
     return parser
@@ -193,8 +202,15 @@ def _add_cluster(command: argparse.ArgumentParser) -> None:
 
 
 def _add_security_options(command: argparse.ArgumentParser, insecure_help: str) -> None:
-    """Add the options for secrets and keys. None takes the secret itself, which the process list would reveal."""
-    command.add_argument("--secret-file", metavar="FILE", help="file with the cluster's secret; or set ZHERO_SECRET")
+    """Add the command-line options for secrets and keys.
+
+    No option takes the secret itself, because other users could read it in the list of processes.
+    """
+    command.add_argument(
+        "--secret-file",
+        metavar="FILE",
+        help="file with the cluster's secret; alternatively, set the variable ZHERO_SECRET",
+    )
     command.add_argument(
         "--key-file", metavar="FILE", help="file with the private key of this process; use with --allow"
     )
@@ -228,22 +244,33 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--advertise", metavar="ENDPOINT", help="address that peers connect to, if it differs from --bind")
     run.add_argument("--profile", metavar="NAME", help="timing of failure detection: fast, lan (the default) or wan")
     run.add_argument(
-        "--workers", type=parse_number, metavar="COUNT", help="number of concurrent jobs; 0 leaves them to other nodes"
+        "--workers",
+        type=parse_number,
+        metavar="COUNT",
+        help="number of jobs that this node runs at once; with 0, only other nodes run jobs",
     )
     storage = run.add_mutually_exclusive_group()
     storage.add_argument(
-        "--data-dir", metavar="DIR", help="journal folder; default: the first unused one of .zhero/CLUSTER/0, 1, ..."
+        "--data-dir",
+        metavar="DIR",
+        help="folder in which the node stores its jobs; default: the first unused of .zhero/CLUSTER/0, 1, ...",
     )
     storage.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
     run.add_argument(
-        "--durability", metavar="LEVEL", help="durability of accepted jobs: memory, process (the default) or power"
+        "--durability",
+        metavar="LEVEL",
+        help="how accepted jobs are stored: memory (not on disk), process (they survive a crash; the default) "
+        "or power (they also survive a power loss)",
     )
     run.add_argument(
-        "--drain-timeout", type=parse_number, metavar="SECONDS", help="time that running jobs get to finish at shutdown"
+        "--drain-timeout",
+        type=parse_number,
+        metavar="SECONDS",
+        help="how long running jobs may take to finish when the node shuts down",
     )
     _add_security_options(run, "disable authentication and encryption; use only in a fully trusted network")
     _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready at this address")
-    help_text = "file with a password for the dashboard; default: a token is required"
+    help_text = "file with a password for the dashboard; without it, the dashboard requires a token"
     run.add_argument("--web-password-file", type=Path, metavar="FILE", help=help_text)
     run.add_argument("--reload", action="store_true", help="reload task files when they change")
     run.add_argument("--verbose", action="store_true", help="also log debug messages")
@@ -256,7 +283,9 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     enqueue.add_argument(
         "--json", type=_parse_json_params, default={}, metavar="PARAMS", help="all arguments, as a JSON object"
     )
-    enqueue.add_argument("--priority", type=int, metavar="N", help="priority from -100 to 100; higher runs first")
+    enqueue.add_argument(
+        "--priority", type=int, metavar="N", help="priority from -100 to 100; jobs with a higher priority run first"
+    )
     when = enqueue.add_mutually_exclusive_group()
     when.add_argument("--in", dest="run_in", type=float, metavar="SECONDS", help="delay the job by this many seconds")
     when.add_argument(
@@ -271,9 +300,11 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
 
 
 def _add_plan(plan: argparse.ArgumentParser) -> None:
-    plan.add_argument("name", metavar="NAME", help="name of the schedule; an existing one is updated")
+    plan.add_argument(
+        "name", metavar="NAME", help="name of the schedule; an existing schedule with this name is updated"
+    )
     plan.add_argument("task", nargs="?", metavar="TASK", help="task to enqueue on this schedule")
-    _add_params(plan, "an argument for each job")
+    _add_params(plan, "an argument that every job of the schedule receives")
     when = plan.add_mutually_exclusive_group()
     when.add_argument("--cron", metavar="FIELDS", help='cron expression, such as "0 9 * * mon-fri"')
     when.add_argument(
@@ -289,8 +320,8 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
     actions = plan.add_mutually_exclusive_group()
     for action, help_text in (
         ("pause", "pause the schedule"),
-        ("resume", "resume the schedule from its next run"),
-        ("run-now", "enqueue one extra job now"),
+        ("resume", "resume the schedule at its next due time"),
+        ("run-now", "enqueue one extra job of the schedule now"),
         ("remove", "remove the schedule"),
     ):
         actions.add_argument(
@@ -400,6 +431,7 @@ def _parse_frequency(text: str) -> int:
         raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of milliseconds") from None
     if frequency_ms and frequency_ms < FREQUENCY_MIN_MS:
         raise argparse.ArgumentTypeError(
-            f"{frequency_ms} is too small: the frequency is in milliseconds, either 0 or at least {FREQUENCY_MIN_MS}"
+            f"{frequency_ms} is too small: the frequency is in milliseconds, and must be either 0 or at least "
+            f"{FREQUENCY_MIN_MS}"
         )
     return frequency_ms

@@ -16,7 +16,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
     for_ms = args.for_s and max(1, round(args.for_s * 1000))
     silent = await client.pause_typed(args.name, where, texts, for_ms=for_ms or 0)
     if silent:
-        print_notice(f"no reply from {', '.join(silent)}: they may still start such jobs")
+        print_notice(f"no reply from {', '.join(silent)}: these members may still start jobs of the paused task")
     return True
 
 
@@ -25,10 +25,10 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
     where = {name: guess_value(text) for name, text in texts.items()}
     if await client.pause_typed(args.name, where, texts, lifted=True) is not None:
         return True
-    print_notice(f"{args.name} has no such pause: `zhero status` lists the active pauses")
+    print_notice(f"task {args.name} is not paused with these arguments: `zhero status` lists what is paused")
     return False
 
 
 def format_pause(pause: PauseView) -> str:
-    """Describe which jobs a pause covers and when it ends."""
+    """Describe a pause rule: which jobs it applies to, and when it ends."""
     return f"{pause} until {'resumed' if pause.until is None else format_time(pause.until)}"

@@ -152,7 +152,7 @@ def _bind_error(endpoint: str) -> str:
     """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
     host, port = parse_endpoint(endpoint) or ("", 0)
     if port == PORT_MAX:
-        return f"{endpoint}: heartbeats need the next port, which does not exist"
+        return f"{endpoint}: a node uses the next port number for heartbeats, but this is the highest port number"
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for number in (port, port + 1) if port else (0,):
         with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -182,7 +182,7 @@ async def _resolve_seed(name: str) -> SeedState:
 
 
 def _is_local(endpoint: str) -> bool:
-    """Return whether the endpoint is an address of this host. Only such an address can be bound."""
+    """Return whether the endpoint is an address of this host, by testing whether a socket can bind to the address."""
     host, _ = parse_endpoint(endpoint) or ("", 0)
     if is_loopback(host) or host in ANY_HOST:
         return True
@@ -195,7 +195,7 @@ def _is_local(endpoint: str) -> bool:
 
 
 async def _probe_cluster(setup: SetupState) -> SetupState:
-    """Probe the local entries and the seeds, and then the members that those nodes report."""
+    """Probe the nodes that are registered on this host or named in `join`, and then the members that they report."""
     first = [
         *(candidate.endpoint for candidate in setup.entries),
         *(endpoint for seed in setup.seeds for endpoint in seed.endpoints),
@@ -261,7 +261,10 @@ async def _probe(endpoint: str, setup: SetupState, known: _KnownMembers) -> Node
 
 
 def _result_from_handshake(client: Client, started_ms: float, ended_ms: float) -> NodeProbe:
-    """Build a probe result from a node's handshake. The node read its clock between the two given times."""
+    """Build a probe result from a node's handshake reply.
+
+    The reply includes the node's clock, which the node read between the local times `started_ms` and `ended_ms`.
+    """
     welcome = client.welcome
     ahead_ms = round(welcome.now_ms - (started_ms + ended_ms) / 2) if welcome.now_ms else None
     return NodeProbe(

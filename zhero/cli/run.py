@@ -39,7 +39,10 @@ _CODE_BY_COLOUR = {
 
 
 class ConsoleFormatter(logging.Formatter):
-    """A log formatter for `HH:MM:SS.mmm message`. It uses the record's colour, or else the colour of its level."""
+    """A log formatter that prints `HH:MM:SS.mmm message`, optionally in colour.
+
+    It uses the colour that was passed to `Node.log`, or else the colour of the record's level.
+    """
 
     def __init__(self, *, colours: bool) -> None:
         super().__init__("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S")

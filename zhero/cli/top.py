@@ -25,7 +25,7 @@ _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The status and counters of the cluster at one time. `at_s` comes from the monotonic clock."""
+    """The status and job counters of the cluster at the time `at_s`, which is read from the monotonic clock."""
 
     at_s: float
     status: ClusterView
@@ -58,7 +58,7 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
 
 
 def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iterator[str]:
-    """Yield the lines of one screen. Rates cover the time since the previous sample."""
+    """Yield the lines of one screen of `zhero top`. Job rates are measured since the `previous` sample."""
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
     yield printable(f"cluster {cluster}, delayed queue owned by {owner}, at {time.strftime('%H:%M:%S')}")
