@@ -1,4 +1,4 @@
-"""The dashboard's actions, such as retry, cancel and pause. Each action is logged with the name of its user."""
+"""The dashboard's actions, such as retry, cancel and pause. Each action is logged with the name of the acting user."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ..views.log import sanitize_untrusted
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
 CANCEL_TIMEOUT_S = 5.0
-"""The time to wait for a cancelled job to stop. After that, the cancellation is reported as requested."""
+"""How long the dashboard waits for a cancelled job to stop. A job that is still stopping then counts as cancelled."""
 
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
@@ -40,9 +40,9 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
     try:
         payload = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise ParamsInvalid(f"the body is not valid JSON: {error}") from None
+        raise ParamsInvalid(f"the request body is not valid JSON: {error}") from None
     if not isinstance(payload, dict):
-        raise ParamsInvalid("send a JSON object")
+        raise ParamsInvalid("the request body must be a JSON object")
     payload = cast("Payload", payload)
     result = await ACTIONS[name](hub, payload)
     logged = {key: value for key, value in payload.items() if key != "params"}  # Task arguments may be sensitive.
@@ -90,7 +90,7 @@ async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[b
     if not isinstance(ids, list) or not all(isinstance(item, str) for item in cast("list[object]", ids)):
         raise ParamsInvalid("ids: expected a list of job ids")
     if len(cast("list[object]", ids)) > IDS_MAX_COUNT:
-        raise ParamsInvalid(f"ids: at most {IDS_MAX_COUNT} are allowed")
+        raise ParamsInvalid(f"ids: at most {IDS_MAX_COUNT} job ids are allowed in one request")
 
     async def apply(job_id: str) -> bool:
         try:
@@ -105,7 +105,7 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
     """Enqueue a job and return its id. The arguments arrive as strings and are converted to the annotated types."""
     name, texts = _string_field(payload, "task"), payload.get("params", {})
     if not isinstance(texts, dict) or not all(isinstance(value, str) for value in cast("Payload", texts).values()):
-        raise ParamsInvalid("params: expected an object with string values")
+        raise ParamsInvalid("`params` must be a JSON object whose values are strings")
     texts = cast("dict[str, str]", texts)
     task = hub.find_task(name)
     if task is None:
@@ -129,7 +129,7 @@ async def _pause(hub: Hub, payload: Payload) -> list[str]:
 
 
 async def _resume(hub: Hub, payload: Payload) -> bool:
-    """End all pauses of a task, and return whether there were any."""
+    """Remove all pause rules of a task, and return whether the task had any."""
     name = _string_field(payload, "task")
     resumed = [await hub.resume(name, pause.where) for pause in (await hub.status()).pauses if pause.name == name]
     return any(resumed)

@@ -33,7 +33,7 @@ _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forward
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """An admitted user. `may_act` is false for read-only access."""
+    """A user who may view the dashboard. `may_act` is False if the user has read-only access."""
 
     name: str
     may_act: bool
@@ -98,7 +98,10 @@ class Guard:
         self._uses_basic_auth = uses_basic_auth
 
     async def authorize(self, request: Request) -> Visitor | Response:
-        """Return the visitor, or the response that refuses the request."""
+        """Check access for a request.
+
+        Return a `Visitor` if access is granted, and otherwise the error response to send.
+        """
         allowed = self._allow(request)
         if inspect.isawaitable(allowed):
             allowed = await allowed
@@ -110,7 +113,7 @@ class Guard:
         return Visitor(allowed if isinstance(allowed, str) else request.client or "somebody", not read_only)
 
     def log_in(self, request: Request) -> Response:
-        """Exchange a bearer token for a session cookie."""
+        """Check the request's bearer token. If it is valid, return a response that stores it in a session cookie."""
         token = bearer_token(request)
         if not token or not matches(token, self._tokens()):
             return self._refusal()
@@ -135,18 +138,19 @@ class Guard:
 
 
 def csrf_error(request: Request) -> str:
-    """Return why a state-changing request may be a cross-site forgery, or an empty string.
+    """Return the reason why a request that changes state may be a cross-site forgery (CSRF), or "" if it is safe.
 
-    A form cannot send JSON, and a script cannot send it without revealing its origin.
+    The request must be JSON and must come from the dashboard's own origin. This is sufficient, because an HTML form
+    cannot send JSON, and a script cannot send a request without revealing its origin.
     """
     content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if content_type != "application/json":
-        return "send application/json"
+        return "the request must have the content type application/json"
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if site is not None:
-        return "" if site == "same-origin" else "it was sent by a page of another origin"
+        return "" if site == "same-origin" else "the request was sent by a page of another origin"
     if origin is not None and origin.partition("://")[2].lower() != request.headers.get("host", "?").lower():
-        return "it was sent by a page of another origin (behind nginx, set `proxy_set_header Host $http_host`)"
+        return "the request was sent by a page of another origin (behind nginx, set `proxy_set_header Host $http_host`)"
     return ""
 
 

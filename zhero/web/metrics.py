@@ -1,8 +1,8 @@
 """`/metrics` in the Prometheus text format.
 
 Any node reports the whole cluster. Per-member series carry the label `node` and disappear when the member leaves, so
-apply `rate` or `increase` before summing. Counters come from a job's primary, durations from the node that ran it.
-Members of earlier releases omit the series that they do not know.
+apply `rate` or `increase` before summing. A job is counted by the node that stores it (its primary), and its duration
+is reported by the node that ran it. Members that run an earlier release omit the series that they do not know.
 """
 
 from __future__ import annotations
@@ -60,11 +60,14 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     yield from _backlog_families(status, members)
     yield _format_family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(active))])
     yield _format_family(
-        "zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.unreachable))]
+        "zhero_members_silent",
+        "gauge",
+        "Number of members that did not reply to the metrics query",
+        [("", {}, len(status.unreachable))],
     )
     help_text = "Tasks that have waiting jobs but that no member defines"
     yield _format_family("zhero_tasks_missing", "gauge", help_text, [("", {}, len(status.missing))])
-    help_text = "Number of active pauses"
+    help_text = "Number of active pause rules"
     yield _format_family("zhero_pauses", "gauge", help_text, [("", {}, len(status.pauses))])
     slots = [
         ("", {"node": names[entry.member.incarnation], "state": state}, count)
@@ -88,12 +91,12 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     )
     yield gauge_by_member(
         "zhero_owner",
-        "1 for the elected leader, which holds the delayed queue",
+        "1 if the member is the elected leader, which manages the delayed queue, otherwise 0",
         {entry.member.incarnation: int(entry.owner) for entry in active},
     )
     yield gauge_by_member(
         "zhero_member_lagging",
-        "1 for a member whose event loop is lagging",
+        "1 if the member's event loop is lagging, otherwise 0",
         {entry.member.incarnation: int(entry.lagging) for entry in active},
     )
 
@@ -110,7 +113,12 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
     ]
     yield _format_family("zhero_backlog_jobs", "gauge", "Waiting jobs by task and state", backlog)
     ages = [("", {"task": task}, max((row[3] for row in rows[task]), default=0) / 1000) for task in sorted(rows)]
-    yield _format_family("zhero_backlog_oldest_ready_seconds", "gauge", "Age of the oldest ready job by task", ages)
+    yield _format_family(
+        "zhero_backlog_oldest_ready_seconds",
+        "gauge",
+        "Longest time that a job has been ready to run without starting, by task",
+        ages,
+    )
 
     jobs = {state: status.queues.get(queue, 0) for queue, state in _STATES.items()} | {"dead": status.dead}
     for state in ("paused", "limited"):
@@ -122,11 +130,19 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
     oldest_s = max((age for _, _, age in ages), default=0.0)
     if any(entry.backlog is None for entry in members):  # 0.2.0 reports one age, which includes paused and limited jobs
         oldest_s = max(oldest_s, status.waits_ms / 1000)
-    yield _format_family("zhero_oldest_ready_seconds", "gauge", "Age of the oldest ready job", [("", {}, oldest_s)])
+    yield _format_family(
+        "zhero_oldest_ready_seconds",
+        "gauge",
+        "Longest time that a job has been ready to run without starting",
+        [("", {}, oldest_s)],
+    )
 
 
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
-    """Add the missing series with the value 0. Prometheus sees no increase in a series that starts at 1."""
+    """Return a copy of a member's statistics in which tasks without data have the value 0.
+
+    Without this, a series would first appear with the value 1, and Prometheus would miss its first increase.
+    """
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
     durations = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
     return replace(stats, tasks=counts | stats.tasks, durations=durations | stats.durations)
@@ -165,7 +181,7 @@ def _job_families(members: list[MemberStats], names: Mapping[Incarnation, str]) 
         )
     ]
     yield _format_family(
-        "zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned", waits
+        "zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned to a worker", waits
     )
     lags = [
         ("", {"node": names[entry.member.incarnation]}, entry.loop_lag_ms / 1000)
@@ -187,7 +203,11 @@ def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels
 
 
 def _node_labels(members: Iterable[MemberInfo]) -> dict[Incarnation, str]:
-    """Return a unique `node` label for each member. Members may share a name, but series must not share labels."""
+    """Return a unique value of the `node` label for each member.
+
+    If several members have the same name, the label also includes the node id, because Prometheus needs distinct
+    labels.
+    """
     names = {entry.incarnation: entry.name for entry in members}
     name_counts = Counter(names.values())
     return {

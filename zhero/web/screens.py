@@ -23,7 +23,7 @@ from .truncation import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
 PAGE_MAX_COUNT = 50
 """The number of jobs on one page of a list."""
 RESULT_TIMEOUT_S = 2.0
-"""The timeout for fetching the outcome of a job that is no longer in any queue."""
+"""The timeout for fetching the result of a job that has already finished."""
 
 Query = Mapping[str, str]
 Screen = Callable[[Hub, Query], Awaitable[dict[str, Any]]]
@@ -103,7 +103,7 @@ def _row(job: JobView) -> dict[str, Any]:
 
 
 async def job(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return one job. For a finished job, return its outcome if the result store still has it."""
+    """Return the details of one job. For a finished job, return its result or error, unless that has expired."""
     job_id = query.get("id", "")
     try:
         view = await hub.job(job_id)
@@ -131,7 +131,7 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
 
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return each task with its member count, counters, durations and pauses."""
+    """Return each task with the number of members that can run it, and its counters, durations and pause rules."""
     status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(per_member=True)))
     member_counts: dict[str, int] = {}
     for member in status.members:
@@ -196,7 +196,7 @@ def _duration_summary(cells: list[int]) -> dict[str, float | None]:
 
 
 async def task(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the details of one task: its last hour, durations, members, options and parameters."""
+    """Return the details of one task: its job counts for the last hour, durations, members, options and parameters."""
     name = query.get("name", "")
     status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(per_member=True, task=name)))
     histogram = _merged_histograms(stats).get(name, [])
@@ -267,7 +267,10 @@ def _describe_cron(plan: PlanView) -> str | None:
 
 
 def _response(**fields: Any) -> dict[str, Any]:
-    """Add the server's time to a response. The page compares timestamps with it, as its own clock may be wrong."""
+    """Build a JSON response from the fields, and add the server's current time.
+
+    The page compares timestamps with the server's time, because the browser's clock may be wrong.
+    """
     return {"now": datetime.now(UTC).isoformat(), **fields}
 
 

@@ -31,16 +31,19 @@ IDLE_TIMEOUT_S = 75.0
 REQUEST_TIMEOUT_S = 15.0
 """The time that a client may take to send a request, or to receive a response."""
 LINGER_S = 1.0
-"""The time spent reading the rest of a refused request. Closing with unread input would discard the response."""
+"""How long the server keeps reading a request that it has refused, before it closes the connection.
+
+If the server closed a connection that has unread input, the client could lose the error response.
+"""
 ACCEPT_RETRY_S = 0.1
 
 
 class _HeadTooLarge(Exception):
-    """The request line and headers exceed `HEAD_MAX_BYTES`."""
+    """An error for a request whose request line and headers together are larger than `HEAD_MAX_BYTES`."""
 
 
 class _DeadlineReader(io.RawIOBase):
-    """A socket reader with a deadline for all reads together, so that a trickle of bytes cannot extend it."""
+    """A socket reader with one deadline for all reads together, so that a client cannot gain time by sending slowly."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -61,7 +64,7 @@ class _DeadlineReader(io.RawIOBase):
 
 
 class _HeadLimitedReader(io.BufferedReader):
-    """A buffered reader that limits the total size of the lines in a request head."""
+    """A buffered reader that limits the total size of the request line and the headers of an HTTP request."""
 
     head_bytes = 0
 
@@ -108,7 +111,7 @@ class _HTTPHandler(BaseHTTPRequestHandler):
         repeated = any(len(self.headers.get_all(name, [])) > 1 for name in ("host", "content-length", "origin"))
         # The parser stores everything after a malformed header line as the payload.
         if repeated or self.headers.get_payload():
-            self.send_error(400, "malformed or repeated header")
+            self.send_error(400, "the request has a malformed or repeated header")
         elif "transfer-encoding" in self.headers or not length.isdecimal() or len(length) > 10:
             self.send_error(411, "send a valid Content-Length")
         elif int(length) > BODY_MAX_BYTES:
@@ -161,7 +164,7 @@ class _HTTPHandler(BaseHTTPRequestHandler):
         return "zhero"
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Keep no access log."""
+        """Do nothing, so that the server writes no access log."""
 
 
 class DashboardServer:
@@ -214,7 +217,7 @@ class DashboardServer:
 
     @property
     def url(self) -> str:
-        """The address for a browser."""
+        """The URL at which a browser can open the dashboard."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self._host, self._host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self._port}/"
 
@@ -269,7 +272,7 @@ class DashboardServer:
                 self._connections[connection] = False
 
     def _disconnect(self, connection: socket.socket) -> None:
-        """Interrupt the thread of a connection."""
+        """Shut a connection's socket down, which interrupts the thread that serves the connection."""
         del self._connections[connection]
         with contextlib.suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)

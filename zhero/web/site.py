@@ -34,9 +34,12 @@ CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""A policy that allows only this package's own scripts and resources, whatever text a job puts on the page."""
+"""The Content-Security-Policy of the page, which allows only this package's own scripts and resources.
+
+Text from a job that is shown on the page therefore cannot run as a script.
+"""
 LOGIN_FILES = ("/login.js", "/style.css", "/logo.svg")
-"""Files that the login page loads, so they need no token."""
+"""The files that the login page loads. They are served without a token."""
 
 Source = Hub | Callable[[], Hub] | None
 
@@ -70,14 +73,17 @@ class Dashboard:
         self.derives_token = allow is None and self._token is None
 
     def link(self, url: str) -> str:
-        """Return a login link. Its token is valid only in this process, since printed links end up in logs."""
+        """Return a link that logs the user in to the dashboard.
+
+        The token in the link is valid only in this process, because printed links often end up in logs.
+        """
         if not self._guard.uses_token:
             return url
         self._link_tokens = self._link_tokens or [secrets.token_hex(24)]
         return f"{url}#token={self._link_tokens[0]}"
 
     def tokens(self) -> list[str]:
-        """Return the valid dashboard tokens, the current permanent one first."""
+        """Return all valid dashboard tokens. The first is the current token that stays valid across restarts."""
         return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
     async def handle(self, request: Request) -> Response:
@@ -150,7 +156,9 @@ class Dashboard:
                     return text_response(503, f"the node is {hub.state}")
                 members = await in_thread("zhero-ready", hub.members)
                 if not any(member.is_me and member.joined and not member.fenced for member in members):
-                    return text_response(503, "the node has not joined the cluster yet, or sees no majority")
+                    return text_response(
+                        503, "the node has not joined the cluster yet, or cannot reach a majority of its members"
+                    )
         except ZheroError as error:
             return text_response(503, str(error))
         return text_response(200, "ready")
@@ -164,7 +172,7 @@ class Dashboard:
         """Return the node or client to query.
 
         Raises:
-            NotBound: None was given, and this process does not run exactly one node.
+            NotBound: The dashboard was given no node or client, and this process does not run exactly one node.
         """
         if isinstance(self._source, Hub):
             return self._source
@@ -173,7 +181,10 @@ class Dashboard:
         nodes = [node for node in running_nodes if isinstance(node, Hub)]
         if len(nodes) != 1:
             problem = f"{len(nodes)} nodes run" if nodes else "no node runs"
-            raise NotBound(f"{problem} in this process: pass the dashboard the node or client that it should query")
+            raise NotBound(
+                f"{problem} in this process: pass a node or client to the dashboard, so that it knows which one to "
+                "query"
+            )
         return nodes[0]
 
 

@@ -23,7 +23,7 @@ _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")  # valid in a bearer header, a cooki
 
 
 def configured_token(given: str | None, argument: str, variable: str) -> str | None:
-    """Return the token from an argument, else from an environment variable, else None.
+    """Return the token `given` if it is not None, or else the value of the environment variable, or else None.
 
     Raises:
         ConfigError: The token is too short or has unsupported characters.
@@ -38,7 +38,7 @@ def configured_token(given: str | None, argument: str, variable: str) -> str | N
 
 
 def cluster_tokens(hub: Hub) -> list[str]:
-    """Derive one dashboard token from each secret of the cluster, the current one first."""
+    """Derive one dashboard token from each secret of the cluster. The token of the current secret comes first."""
     if not isinstance(hub, Node | Client):
         return []
     cluster = hub.settings.as_cluster()
@@ -58,5 +58,5 @@ def bearer_token(request: Request) -> str:
 
 
 def matches(presented: str, tokens: Iterable[str]) -> bool:
-    """Compare a presented token with the valid ones, each in constant time."""
+    """Return whether the token from a request is one of the valid tokens. Each comparison takes constant time."""
     return presented.isascii() and any(hmac.compare_digest(presented, token) for token in tokens)

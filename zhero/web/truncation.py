@@ -1,4 +1,4 @@
-"""Truncation of job data for display. A single argument can be a megabyte of text."""
+"""Truncation of job data for the dashboard, which is needed because one argument can be a megabyte of text."""
 
 from __future__ import annotations
 
