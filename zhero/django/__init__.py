@@ -1,7 +1,8 @@
 """A backend for Django's tasks: `TASKS = {"default": {"BACKEND": "zhero.django.Backend"}}`.
 
 Each process that serves requests runs one node; `wsgi()` and `asgi()` start it when the worker boots. Management
-commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, `manage.py zhero` runs tasks only.
+commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, the command `manage.py zhero` starts a
+process that runs tasks but serves no requests.
 """
 
 from .backend import Backend, ImmediateBackend, get_hub

@@ -1,4 +1,7 @@
-"""Send `task_enqueued` before `task_started` when a job runs in the process that enqueued it."""
+"""Ordering of Django's signals: send `task_enqueued` before `task_started`, even if the job starts at once.
+
+The order matters only when a job runs in the process that enqueued it.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,16 @@ from .contract import task_enqueued
 from .results import from_timestamp, update
 
 SIGNAL_TIMEOUT_S = 5.0
-"""The maximum time that a job waits for the receivers of `task_enqueued`, which may be waiting for the job."""
+"""How long a job delays its start until the receivers of Django's `task_enqueued` signal have returned.
+
+The wait is limited because a receiver may itself be waiting for the job.
+"""
 
 _pending: dict[str, Announcement] = {}
 
 
 class Announcement:
-    """The `task_enqueued` signal of one job. Enter it around the enqueue."""
+    """A sender of Django's `task_enqueued` signal for one job. Use it as a context manager around the enqueue call."""
 
     def __init__(self, sender: type, result: Any, enqueued_at_s: float) -> None:
         self._sender = sender
@@ -35,7 +41,7 @@ class Announcement:
         self.done.set()
 
     def send(self) -> None:
-        """Send the signal, unless it has already been sent."""
+        """Send Django's `task_enqueued` signal for the job, unless it has already been sent."""
         if self._unsent.acquire(blocking=False):
             try:
                 update(self._result, enqueued_at=from_timestamp(self._enqueued_at_s))
@@ -45,7 +51,7 @@ class Announcement:
 
 
 def wait_until_announced(job_id: str) -> None:
-    """Block a job that this process has just enqueued until its `task_enqueued` has been sent."""
+    """If this process has just enqueued the job, block until Django's `task_enqueued` signal for it has been sent."""
     announcement = _pending.get(job_id)
     if announcement is not None:
         if is_test():  # with `zhero_inline` the enqueue returns only after the job has finished

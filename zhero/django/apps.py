@@ -7,7 +7,10 @@ from .contract import AppConfig, request_started
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """The app that adds `manage.py zhero`, and starts the node at the first request if it was not started at boot."""
+    """The Django app, which adds the command `manage.py zhero`.
+
+    It also starts the node at the first request, if the node did not start together with the web server's worker.
+    """
 
     name = "zhero.django"
     label = "zhero"

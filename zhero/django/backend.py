@@ -46,7 +46,7 @@ T = TypeVar("T")
 RESULT_WAIT_S = 5.0
 """The timeout for fetching the stored result of a finished job."""
 LOOKUP_HEAD_START_S = 0.05
-"""The time that the lookup of an unfinished job runs alone, before a lookup of its stored result starts too."""
+"""How long `get_result` looks only for an unfinished job, before it also asks for the result of a finished job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,20 +87,26 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     unique: Any = field(default=None, hash=False)
 
     def get_result(self, result_id: str) -> Any:
-        """Return the current result of a call of this task."""
+        """Return the current `TaskResult` of the job with this id, which must be a job of this task."""
         return _check_task_matches(self, self.get_backend().get_result(result_id))
 
     async def aget_result(self, result_id: str) -> Any:
-        """Return the current result of a call of this task from async code."""
+        """Return the current `TaskResult` of the job with this id. This is the async version of `get_result`."""
         return _check_task_matches(self, await self.get_backend().aget_result(result_id))
 
 
 def unknown_task() -> None:
-    """Act as a placeholder for the task of a lost job, whose name the cluster does not keep."""
+    """Do nothing. This function is the placeholder for `result.task` if a job was lost when its node died.
+
+    The cluster does not keep the task name of a lost job.
+    """
 
 
 def _check_task_matches(task: Any, result: Any) -> Any:
-    """Check that a result belongs to the task, as Django does. For a lost job, trust the caller."""
+    """Check that a `TaskResult` belongs to the given task, as Django does, and return the result.
+
+    The task of a lost job is unknown, so such a result is assumed to belong to the given task.
+    """
     if result.task.func is unknown_task:
         update(result, task=task)
     elif result.task.func != task.func:
@@ -112,7 +118,7 @@ _OPTIONS = tuple(Task.__annotations__)
 
 
 class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """Django's backend for tests, extended to accept zhero's options in `@task(...)`. It does not apply them."""
+    """Django's `ImmediateBackend` for tests, extended to accept and ignore zhero's options in `@task(...)`."""
 
     task_class = Task
 
@@ -158,7 +164,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
     @property
     def process(self) -> Process:
-        """The state that this backend shares with all others that have the same node options."""
+        """The `Process` that holds this backend's tasks and node. Backends with the same node options share it."""
         return self._process
 
     def validate_task(self, task: Any) -> None:
@@ -172,7 +178,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
     def _register(self, task: Any) -> BackendTask:
         if task.func is unknown_task:
-            raise InvalidTask("the task of a lost job is unknown: enqueue the task itself, not `result.task`")
+            raise InvalidTask(
+                "the job was lost with its node, so its task is unknown: enqueue the task itself, not `result.task`"
+            )
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
         path = task.module_path
         if task.queue_name != "default":
@@ -195,7 +203,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return backend_task
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
-        """Report options that name a missing task or database, for `manage.py check`."""
+        """Return warnings for `manage.py check` about options that name a task or a database that does not exist."""
         if self._task_options:
             self._process.discover()
         warnings = [
@@ -218,7 +226,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Enqueue a task and wait until it is stored. With `enqueue_on_commit`, do so when the transaction commits.
+        """Enqueue a task, and wait until the cluster has stored the job.
+
+        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits.
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
@@ -261,7 +271,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def _prepare(
         self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool = False
     ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
-        """Check and copy the arguments. Return the result, its signal, and a function that enqueues the job."""
+        """Check and copy the arguments of a task, without enqueueing anything yet.
+
+        Return the `TaskResult`, the sender of its `task_enqueued` signal, and a function that enqueues the job.
+        """
         backend_task = self._register(task)
         run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
         call = Call(
@@ -284,7 +297,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             wire_params = (
                 backend_task.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
             )
-            # Nodes of all versions run the wrapped form.
+            # Nodes of all versions can run arguments in the format of 0.2.0, so any node may take such a job.
             routed = replace(options, function="", definition="") if is_wrapped(wire_params) else options
             try:
                 (job,) = await enqueue_all(hub, backend_task.name, [wire_params], routed)
@@ -332,7 +345,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             return thread.submit(self.get_result, result_id).result()
 
     async def aget_result(self, result_id: str) -> Any:
-        """Return the current result of a task from async code."""
+        """Return the current `TaskResult` of a job. This is the async version of `get_result`."""
         hub, result_id = self._process.hub(), str(result_id)
         try:
             job, returned = await _look_up(hub, result_id)
@@ -417,11 +430,16 @@ async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
 
 
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
-    """Return the record of a finished job. For a successful broadcast, return the record of one member."""
+    """Return the dict that a finished Django job stored as its result.
+
+    If the job ran on all members (`scope="all"`) and succeeded, return the dict of one member.
+    """
     if isinstance(returned, Outcomes):
         outcomes: Any = returned  # pyright: ignore[reportUnknownVariableType]
         if not outcomes.ok:
-            raise TaskResultDoesNotExist(f"{result_id} is a broadcast that did not succeed: see `zhero failed`")
+            raise TaskResultDoesNotExist(
+                f"{result_id} is a job for all members (scope='all') that did not succeed: see `zhero failed`"
+            )
         returned = next(iter(outcomes.results().values()))
     record: Any = returned
     if not isinstance(returned, dict) or not {"task", "asked", "value"} <= record.keys():
@@ -436,7 +454,7 @@ def configured_processes() -> list[Process]:
 
 
 def start_at_request(**_: object) -> None:
-    """Start the node if it was not started when the worker booted."""
+    """Start the node when a request begins, unless it already started together with the web server's worker."""
     if not (is_client() or is_test()):
         for process in configured_processes():
             process.hub()

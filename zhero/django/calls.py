@@ -1,4 +1,4 @@
-"""Storage of a Django task call in a job.
+"""Conversion between a call of a Django task and the arguments and headers of a zhero job.
 
 A job's `params` are the task's arguments by name, so options such as `unique` and `sensitive` can refer to them.
 Everything else that Django reports about the call travels in one header.
@@ -39,18 +39,21 @@ class Call:
 
     @classmethod
     def from_wrapped(cls, params: Mapping[str, Any]) -> Call:
-        """Read the wrapped form. In a view of a job, `args` or `kwargs` may be redacted as a whole."""
+        """Create a `Call` from job arguments in the format of zhero 0.2.0, with the keys `args`, `kwargs` and `asked`.
+
+        If the arguments come from a `JobView`, the whole of `args` or `kwargs` may have been redacted.
+        """
         args, kwargs = params["args"], params["kwargs"]
         return cls([] if args == HIDDEN else args, {} if kwargs == HIDDEN else kwargs, *params["asked"])
 
     def wrapped(self) -> dict[str, Any]:
-        """Return the wrapped form, exactly as 0.2.0 reads it."""
+        """Return the call as job arguments in the format of zhero 0.2.0, with the keys `args`, `kwargs` and `asked`."""
         call_settings = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
         return {"args": self.args, "kwargs": self.kwargs, "asked": call_settings}
 
 
 class CallHeader(Middleware):
-    """Middleware that adds the header for one call to its job."""
+    """Middleware that stores the Django settings of one task call, such as its priority, in a job header."""
 
     def __init__(self, call: Call) -> None:
         fields = [len(call.args), call.backend, call.queue_name, call.priority, call.enqueued_at_s, call.run_after_s]
@@ -87,7 +90,10 @@ class Arguments:
         )
 
     def to_params(self, call: Call) -> dict[str, Any] | None:
-        """Name the arguments of a call. Return None if the names are ambiguous, as `args=` beside `*args` is.
+        """Return the arguments of a call as a dict by parameter name.
+
+        Return None if the names would be ambiguous, for example if a function with `*args` also gets a keyword argument
+        named `args`.
 
         Raises:
             ParamsInvalid: There are too many positional arguments, or an argument is given twice.
@@ -96,7 +102,9 @@ class Arguments:
         params = {parameter.name: value for parameter, value in zip(self._positional, call.args, strict=False)}
         if len(call.args) > count:
             if not self._varargs_name:
-                raise ParamsInvalid(f"task {name}: takes {count} positional arguments, got {len(call.args)}")
+                raise ParamsInvalid(
+                    f"task {name}: the function takes {count} positional arguments, got {len(call.args)}"
+                )
             params[self._varargs_name] = call.args[count:]
         reserved = {
             self._varargs_name,
@@ -110,7 +118,7 @@ class Arguments:
         return None if is_wrapped(params) else params
 
     def to_call(self, params: Mapping[str, Any], headers: Mapping[str, str], enqueued_at_s: float) -> Call:
-        """Rebuild the call from a job's arguments and headers."""
+        """Rebuild the call of the Django task from a job's arguments and headers."""
         if is_wrapped(params):
             call = Call.from_wrapped(params)
             return replace(call, run_after_s=json.loads(headers[HEADER])[5]) if HEADER in headers else call
@@ -122,7 +130,7 @@ class Arguments:
         return Call(*self._split(params, count), *settings)
 
     def redacted(self, call: Call, sensitive: Collection[str]) -> Call:
-        """Return the call without the values of sensitive arguments."""
+        """Return a copy of the call in which the values of sensitive arguments are hidden."""
         if not sensitive:
             return call
         names = [parameter.name for parameter in self._positional] + [self._varargs_name] * len(call.args)
@@ -131,7 +139,10 @@ class Arguments:
         return replace(call, args=args, kwargs=kwargs)
 
     def _split(self, params: Mapping[str, Any], count: int) -> tuple[list[Any], dict[str, Any]]:
-        """Pass the first `count` arguments by position, and any others that cannot be passed by name."""
+        """Split a dict of arguments into positional arguments and keyword arguments.
+
+        The first `count` arguments become positional, and so does every argument that cannot be passed by name.
+        """
         kwargs = dict(params)
         varargs = kwargs.pop(self._varargs_name, [])
         args: list[Any] = []

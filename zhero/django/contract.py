@@ -1,4 +1,4 @@
-"""Everything that the backend imports from Django, which has no type annotations.
+"""All imports from Django that the backend needs, declared as `Any` because Django has no type annotations.
 
 The task framework is `django.tasks` since Django 6.0, and the package `django-tasks` before that.
 """

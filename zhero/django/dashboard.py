@@ -28,7 +28,7 @@ redirect_to_login: Any = import_module("django.contrib.auth.views").redirect_to_
 
 @csrf_exempt  # The dashboard accepts only same-origin JSON, so it needs no CSRF token.
 def dashboard(request: Any, path: str) -> Any:
-    """Serve the page and its API to staff."""
+    """Serve the dashboard's page and API to staff users."""
     user = request.user
     if not user.is_authenticated:
         return redirect_to_login(request.get_full_path())
@@ -39,7 +39,7 @@ def dashboard(request: Any, path: str) -> Any:
 
 @non_atomic_requests  # a probe must not fail because the database is down
 def monitoring(request: Any, path: str) -> Any:
-    """Serve the probes and the metrics, which need no login."""
+    """Serve the health probes and the metrics, which need no login."""
     return _respond(Dashboard(_hub(), lambda _: False), request, path)
 
 
@@ -64,7 +64,10 @@ def _respond(app: Dashboard, request: Any, path: str) -> Any:
 
 
 def _hub() -> Source:
-    """Return the hub of the default task backend, or None to use the only node in this process."""
+    """Return the node or client of the default task backend.
+
+    Return None if that is not a zhero backend. The dashboard then uses the only node in this process.
+    """
     backend = task_backends["default"]
     hub: Hub | None = backend.process.hub() if isinstance(backend, Backend) else None
     return hub

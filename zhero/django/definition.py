@@ -29,14 +29,16 @@ from .execution import run_task
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
 NAMED_FORM = "(named)"
-"""A suffix for the function name that keeps jobs with named arguments away from 0.2.0 nodes.
+"""A suffix for a task's function name, which keeps jobs away from nodes that run zhero 0.2.0.
 
-It works because every primary, including a 0.2.0 one, prefers nodes that have the function a job was enqueued for.
+Those nodes cannot run jobs whose arguments are stored by name. They do not have a function with this suffix, and the
+primary of a job prefers nodes that have the function for which the job was enqueued. A primary that runs 0.2.0 does so
+too.
 """
 
 
 class _WrappedFormSignature(Signature):
-    """A signature that also accepts arguments in the wrapped form."""
+    """A task signature that also accepts job arguments in the format of zhero 0.2.0 (`args`, `kwargs` and `asked`)."""
 
     __slots__ = ()
 
@@ -78,12 +80,16 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
 
     def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
-        """Return the handler. An async task runs in a thread too, but `run_task` cancels it when it must stop."""
+        """Return the `Handler` with which the executor runs jobs of this task.
+
+        Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
+        coroutine.
+        """
         return replace(super().handler(api, middleware), polls_stop=is_coroutine_function(self.origin.func))
 
     @cached_property
     def _needs_names(self) -> bool:
-        """Whether an option refers to arguments, so that the wrapped form would defeat it."""
+        """Whether arguments must be stored by name, because `sensitive`, `unique` or a limit refers to them."""
         spec = self.spec
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
@@ -106,14 +112,18 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
             params = None
         if params is None and needs_names:
             raise TypeError(
-                f"task {self.name}: a keyword argument has the name of a positional-only or * parameter, so unique, "
-                "sensitive and limits cannot distinguish them: rename the parameter"
+                f"task {self.name}: a keyword argument has the name of a positional-only or `*args` parameter, so the "
+                "options `unique`, "
+                "`sensitive` and `limits` cannot distinguish the two: rename the parameter"
             )
         return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
 
 
 def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> inspect.Signature:
-    """Make every parameter keyword-only. That also keeps `api` and `params` ordinary names, as they are in Django."""
+    """Return a signature with the given parameters, in which every parameter is keyword-only.
+
+    As a result, `api` and `params` are ordinary parameter names, as in Django, without their special meaning in zhero.
+    """
     named = [
         Parameter(
             parameter.name,
@@ -127,7 +137,10 @@ def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> ins
 
 
 def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
-    """Drop a type that zhero would convert values to, but keep limits: Django tasks receive plain JSON data."""
+    """Return the annotation without any type to which zhero would convert values, but with its `Limit` objects.
+
+    Django tasks receive plain JSON data, so their arguments must not be converted.
+    """
     try:
         hint = scope.evaluate(annotation)
     except Exception:  # it names something that is defined later, or only for type checkers
@@ -160,7 +173,11 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
 
 
 def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
-    """Return whether an option names only `args` or `kwargs`, and the task has no such parameter."""
+    """Return whether an option such as `sensitive` is written for zhero 0.2.0, where it could name only `args` or
+    `kwargs`.
+
+    That is the case if the option has only those names, and the task has no parameter with one of them.
+    """
     names: Any = [option] if isinstance(option, str) else option
     if not isinstance(option, str | list | tuple | set | frozenset):
         return False

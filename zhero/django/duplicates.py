@@ -1,4 +1,4 @@
-"""Keep the id of a deferred duplicate usable.
+"""Keep the id of a `TaskResult` usable if its job, enqueued after a commit, turns out to be a duplicate.
 
 With `enqueue_on_commit`, the application has a result's id before the cluster has seen the job, and may store it. If
 the job turns out to be a duplicate (`unique`), a small *redirect job* takes that id and points to the earlier job.
@@ -18,7 +18,10 @@ TARGET = "duplicate_of"
 
 @task(name=REDIRECT, announce=False, result_ttl=REDIRECT_TTL_S)
 async def redirect(duplicate_of: str) -> dict[str, str]:
-    """Point from the id of a duplicate to the job that runs in its place."""
+    """Return the id of the original job.
+
+    A job of this task takes the id of a duplicate, so that lookups find the original.
+    """
     return {TARGET: duplicate_of}
 
 
@@ -27,7 +30,7 @@ async def add_redirect(hub: Hub, source: JobId, target: str) -> None:
 
 
 def target_in(returned: object) -> str | None:
-    """Return the id that the result of a redirect job points to, or None for any other result."""
+    """Return the original job's id if `returned` is the result of the `redirect` task, and otherwise None."""
     match returned:
         case {"duplicate_of": str(target)}:
             return target

@@ -38,7 +38,7 @@ STOP_POLL_S = 0.05
 def run_task(
     task: Any, arguments: Arguments, definition: TaskDefinition, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:
-    """Run the current job in this thread, and return its record."""
+    """Run the Django task of the current job in this thread. Return a dict with its return value and run details."""
     job, running, sensitive = current(), RUNNING.get(), definition.spec.sensitive
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
     redacted_call = arguments.redacted(call, sensitive)

@@ -27,7 +27,7 @@ from .definition import BackendTask
 from .duplicates import redirect
 
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
-"""Management commands that run tasks."""
+"""The management commands whose process runs a node, and therefore runs tasks."""
 CLIENT_OPTIONS = (
     "cluster",
     "join",
@@ -40,9 +40,9 @@ CLIENT_OPTIONS = (
     "middleware",
 )
 WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
-"""Versions reported by nodes that run only jobs in the wrapped form."""
+"""The old zhero versions whose nodes can run a Django job only if its arguments are in the format of 0.2.0."""
 VERSION_CHECK_S = 5.0
-"""The time for which the result of the check for 0.1.0 and 0.2.0 nodes is cached."""
+"""How long a process caches whether the cluster has members that run zhero 0.1.0 or 0.2.0."""
 
 
 class Process:
@@ -96,7 +96,7 @@ class Process:
         return self._tasks.get(path)
 
     def expect(self, paths: Mapping[str, object]) -> None:
-        """Note the tasks that the settings name, so that `discover` imports their modules."""
+        """Remember the task paths that appear in the Django settings, so that `discover` imports their modules."""
         self._configured.update(paths)
 
     def discover(self) -> None:
@@ -157,12 +157,15 @@ class Process:
         return client
 
     async def stop(self) -> None:
-        """Drain and stop the node, if there is one."""
+        """Shut this process's node down gracefully, if the process has a node."""
         if isinstance(self._hub, Node):
             await self._hub.aclose()
 
     async def has_old_nodes(self, hub: Hub) -> bool:
-        """Return whether a member runs only jobs in the wrapped form, as happens during a rolling upgrade."""
+        """Return whether any member runs zhero 0.1.0 or 0.2.0, as during a rolling upgrade.
+
+        Such a member can run a Django job only if its arguments are in the old format.
+        """
         if time.monotonic() >= self._versions_expire_at_s:
             members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
             self._has_old_nodes = any(
@@ -174,14 +177,20 @@ class Process:
 
 
 def import_urlconf() -> None:
-    """Import the project's views, and so the tasks that they use. Django itself waits until the first request."""
+    """Import the project's URL configuration, which imports its views and the tasks that they use.
+
+    Django itself would not import it before the first request.
+    """
     urlconf = getattr(settings, "ROOT_URLCONF", None)
     if isinstance(urlconf, str):
         import_module(urlconf)
 
 
 def is_client() -> bool:
-    """Return whether this process is short-lived, such as a management command, a script or a task's child."""
+    """Return whether this process should act as a client instead of running a node.
+
+    That is the case for short-lived processes, such as management commands, scripts and child processes of a job.
+    """
     if is_test():
         return False
     if is_child_of_job():

@@ -49,7 +49,10 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
         self._copy(await self.task.get_backend().aget_result(self.id))
 
     def _copy(self, current: Any) -> None:
-        """Copy the state of a newer result, including its arguments: a `unique` job may have those of another call."""
+        """Update this result from a newer `TaskResult` of the same job.
+
+        The arguments are copied too, because a `unique` job may have the arguments of another call.
+        """
         unchanged = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
             unchanged |= {"args", "kwargs"}
@@ -62,7 +65,7 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
 
 
 def update(result: Any, **fields: Any) -> None:
-    """Change a frozen result in place, as Django's own backends do."""
+    """Set fields of a `TaskResult`, although it is a frozen dataclass. Django's own backends do the same."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
@@ -91,7 +94,11 @@ def new_result(task: Any, job_id: str, call: Call, **fields: Any) -> Any:
 
 
 def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
-    """Build the record that a successful job stores. If it is too large, omit the arguments, then the return value."""
+    """Build the dict that a successful job stores as its result, from which a `TaskResult` can be rebuilt.
+
+    If the dict is larger than `max_bytes`, leave out the arguments. If it is still too large, leave out the return
+    value.
+    """
     record = {  # 0.2.0 reads these keys too
         **call.wrapped(),
         "task": result.task.module_path,
@@ -123,7 +130,7 @@ def _fits(record: Mapping[str, Any], max_bytes: int) -> bool:
 
 
 def from_record(task: Any, job_id: str, record: Mapping[str, Any]) -> Any:
-    """Return the result of a job that succeeded."""
+    """Build the `TaskResult` of a successful job from the dict that `to_record` made."""
     result = new_result(
         task,
         job_id,
@@ -139,7 +146,7 @@ def from_record(task: Any, job_id: str, record: Mapping[str, Any]) -> Any:
 
 
 def from_job(task: Any, job: JobView, call: Call) -> Any:
-    """Return the result of a job that is waiting, is running or has failed."""
+    """Build the `TaskResult` of a job that is waiting, is running or has failed."""
     return new_result(
         task,
         job.id,
@@ -153,7 +160,7 @@ def from_job(task: Any, job: JobView, call: Call) -> Any:
 
 
 def from_lost(task: Any, job_id: str, error: JobLost) -> Any:
-    """Return the result of a lost job. The cluster keeps neither its arguments nor its times."""
+    """Build the `TaskResult` of a job that was lost when its node died. Its arguments and timestamps are unknown."""
     call = Call([], {}, task.backend, task.queue_name, task.priority, enqueued_at_s=0)
     errors = [TaskError(exception_class_path=class_path(JobLost), traceback=str(error))]
     return new_result(task, job_id, call, status=Status.FAILED, enqueued_at=None, errors=errors)
@@ -185,7 +192,7 @@ def errors_of(job: JobView) -> list[Any]:
 
 
 def note_class(error: BaseException) -> None:
-    """Add the path of the exception's class to its traceback, unless the stored text reveals it already."""
+    """Add a note with the import path of the exception's class, unless the stored traceback already shows that path."""
     stored, path = failure_from_exception(error), class_path(type(error))
     if _path_in(stored.traceback, stored.kind) != path:
         error.add_note(f"{CLASS_NOTE}{path}")

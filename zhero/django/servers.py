@@ -21,8 +21,8 @@ ASGIApplication = Callable[[Any, Receive, Send], Awaitable[None]]
 def wsgi(application: T) -> T:
     """Start the node when the worker boots: `application = zhero.django.wsgi(get_wsgi_application())`.
 
-    If the server loads the application before it forks, each worker starts its node after the fork. The node drains
-    when the worker exits.
+    If the server loads the application before it forks, each worker starts its node after the fork. The node shuts down
+    gracefully when the worker exits.
 
     Args:
         application: The WSGI application.
@@ -38,7 +38,8 @@ def wsgi(application: T) -> T:
 def asgi(application: ASGIApplication) -> ASGIApplication:
     """Run the node for the server's lifespan: `application = zhero.django.asgi(get_asgi_application())`.
 
-    If the application has a lifespan of its own, the node starts after its startup and drains before its shutdown.
+    If the application has a lifespan of its own, the node starts after the application's startup, and shuts down
+    gracefully before the application's shutdown.
 
     Args:
         application: The ASGI application.
