@@ -22,18 +22,22 @@ from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 
 AUTO, NO_DATA = "auto", "none"
-"""Special values of `data_dir`: the first free journal slot of the project, and no journal."""
+"""Special values of `data_dir`. "auto" selects the project's first unused journal folder; "none" disables the journal.
+"""
 JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
 PARTITIONS = ("available", "majority")
 DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
 STUCK_AFTER_BOUNDS_S = (2, 24 * 3600)
-"""The minimum and maximum of `stuck_after`. A shorter delay only means that the event loop is lagging."""
+"""The minimum and maximum of the setting `stuck_after`.
+
+An event loop that is blocked for less than the minimum is only lagging, and its node must not be declared dead.
+"""
 
 
 class InvalidSetting(Exception):
-    """An invalid setting value. The message completes the phrase "must be ..."."""
+    """An error for an invalid setting. Its message describes a valid value, and is shown after the words "must be"."""
 
 
 def _label(name: str, raw: object, base: Path) -> str:
@@ -153,7 +157,7 @@ def _paths(name: str, raw: object, base: Path) -> tuple[Path, ...]:
 
 
 def _as_list(raw: object, item_type: type[Any] | UnionType) -> list[Any] | None:
-    """Return a single value or a sequence as a list. Return None if any item has the wrong type."""
+    """Return `raw` as a list, putting a single value into a list of one. Return None if any item has the wrong type."""
     items = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
     return items if all(isinstance(item, item_type) for item in items) else None
 
@@ -178,7 +182,10 @@ def is_service_link(variable: str, text: str) -> bool:
 
 
 def parse_number(text: str) -> object:
-    """Parse an int or a float. Return other text unchanged, so that the validator can reject it by name."""
+    """Parse a text as an int or a float.
+
+    Any other text is returned unchanged, so that the validator can reject it with an error that names the setting.
+    """
     for number_type in (int, float):
         try:
             return number_type(text)
@@ -240,4 +247,7 @@ ENV_PARSERS: dict[Callable[[str, object, Path], object], Callable[[str], object]
     _allow: _split_commas,
     _flag: _parse_flag,
 }
-"""The parser for environment variables, by validator. Validators that are not listed receive the string."""
+"""The function that converts the text of an environment variable before validation, for each validator.
+
+A validator that is not listed here receives the text unchanged.
+"""

@@ -13,11 +13,14 @@ import time
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
 RELOADER_WAIT_S = 60.0
-"""The time after which a serving process is no longer expected to turn into a reloader."""
+"""How long a node watches whether its process becomes the auto-reloader of a development server."""
 POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
-"""The variable that passes the id of a test run to subprocesses. It is not a setting, so it has no `ZHERO_` prefix."""
+"""The environment variable that passes the id of a test run to subprocesses.
+
+Its name does not start with `ZHERO_`, because that prefix is reserved for settings.
+"""
 
 
 def is_test() -> bool:
@@ -42,10 +45,12 @@ def _is_unittest() -> bool:
 
 
 def _pytest_pid() -> int:
-    """Return the process id of pytest, or 0 on a system without /proc, where all runs of a project share a cluster.
+    """Return the process id of the pytest process that runs or started this process.
 
-    pytest may never import zhero, so it cannot be asked to export an id. It sets PYTEST_VERSION after it has started,
-    which makes it the nearest ancestor that was started without that variable.
+    On a system without /proc, return 0; all test runs of a project then share one cluster.
+
+    The pytest process may never import zhero, so zhero cannot make it export an id. But pytest sets PYTEST_VERSION only
+    after it has started. It is therefore the nearest ancestor process that was started without that variable.
     """
     pid = os.getpid()
     try:
@@ -96,7 +101,10 @@ def is_reloader() -> bool:
 
 
 async def wait_for_reloader() -> bool:
-    """Wait until this process turns into a debug reloader. Return False once that can no longer be expected."""
+    """Wait until this process becomes the auto-reloader of a development server, and return True if it does.
+
+    Return False if that cannot happen, or has not happened within `RELOADER_WAIT_S`.
+    """
     deadline = time.monotonic() + RELOADER_WAIT_S
     while "werkzeug" in sys.modules and not _is_reloader_child() and time.monotonic() < deadline:
         if WERKZEUG_RELOADER_MODULE in sys.modules:
@@ -106,7 +114,7 @@ async def wait_for_reloader() -> bool:
 
 
 def _is_reloader_child() -> bool:
-    """Return whether a debug reloader started this process."""
+    """Return whether the auto-reloader of a development server started this process."""
     return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
 
 

@@ -41,9 +41,12 @@ SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
 JOURNAL_WAIT_MS = 1_000
-"""The maximum time that an enqueue waits for the disk when the journal is the optional default one."""
+"""How long an enqueue call waits for the journal's disk write, if the user has not configured a journal explicitly."""
 DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
-"""The settings that tie a process to the running application. A test run ignores them in the project file."""
+"""The settings that would connect a process to the live application's cluster or journal.
+
+A test run ignores these settings in the project file.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +61,14 @@ class Settings:
         workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
         backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
             that many.
-        accept_timeout: The time in seconds that an enqueue waits for replication.
+        accept_timeout: The time in seconds that an enqueue call waits for replication.
         join: The endpoints of nodes to join. Every address of a host name is tried. If empty, the node joins this
             user's nodes on this host.
         advertise: The address at which peers reach this node, if it differs from `bind`, as behind a proxy or in a
             container. Heartbeats use the next port. Port 0 advertises the bound ports.
         profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
-        solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueues wait until then.
+        solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueue calls wait until
+            then.
         stuck_after: The time in seconds for which the event loop may be blocked before peers declare this node dead.
         partition: The behaviour during a network partition. With "available", both sides keep working and a job may run
             on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
@@ -73,8 +77,8 @@ class Settings:
         drain_timeout: The time in seconds that running jobs get to finish when the node stops.
         max_running: The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all
             members.
-        max_jobs: The maximum number of unfinished jobs on this node. An enqueue raises `QueueFull` if it would exceed
-            the limit, or if more than 95% of the limit is already in use.
+        max_jobs: The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would
+            exceed the limit, or if more than 95% of the limit is already in use.
         max_bytes: The maximum total size in bytes of the arguments of those jobs. It is enforced like `max_jobs`.
         max_payload: The maximum size in bytes of one job's arguments, and of its result.
         id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
@@ -152,11 +156,14 @@ class Settings:
         return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
 
     def slots(self) -> list[Path]:
-        """Return the directories that may hold journal slots of this project, or [] if this node uses no slot."""
+        """Return the directories whose numbered subfolders may hold journals of this project's nodes.
+
+        The list is empty if this node has no journal, or has a fixed journal folder.
+        """
         return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
 
     def former_slots(self) -> list[Path]:
-        """Return the existing directories in which earlier deployments may have left journal slots.
+        """Return the existing directories in which earlier deployments of this project may have left journals.
 
         zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         """
@@ -186,7 +193,9 @@ class Settings:
         )
 
     def for_current_process(self) -> Settings:
-        """Return these settings with the default node name recomputed, because a fork has a new process id."""
+        """Return a copy of these settings with a recomputed default node name, because a forked child has a new process
+        id.
+        """
         return replace(self, name=_default_name()) if self.origins["name"] == "default" else self
 
     def explain(self) -> list[tuple[str, object, str]]:
@@ -245,11 +254,13 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         values["data_dir"] = _journal_root(config.project) / values["cluster"]
     if values["data_dir"] is None and wants_journal:
         raise ConfigError(
-            f"durability = {values['durability']!r} ({origins['durability']}): needs a journal, but "
-            f"data_dir ({origins['data_dir']}) disables it: remove that setting, or set it to a folder"
+            f"durability = {values['durability']!r} ({origins['durability']}): this durability needs a journal, but "
+            f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
     if values["quorum"] and values["partition"] != "majority":
-        raise ConfigError(f'quorum = {values["quorum"]} ({origins["quorum"]}): requires partition = "majority"')
+        raise ConfigError(
+            f'quorum = {values["quorum"]} ({origins["quorum"]}): this setting requires partition = "majority"'
+        )
     settings = Settings(
         **values,
         uses_journal_slot=uses_journal_slot,
@@ -268,9 +279,10 @@ def _default_name() -> str:
 
 
 def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
-    """Override the settings of a debug reloader's parent process, which loads the application but serves nothing.
+    """Override the settings if this process is the auto-reloader of a development server.
 
-    The port, the journal and the jobs belong to its child, whatever the configuration says.
+    The reloader loads the application but serves no requests; its child process does. Only the child may use the
+    configured port and journal, and run jobs.
     """
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
@@ -340,7 +352,9 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
 
 
 def _choose_security(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:
-    """Select one of the security settings, and read its files. The first source that sets any of them decides.
+    """Choose among `secret`, `secret_file`, `insecure` and `key_file`, and read the files of the chosen setting.
+
+    The choice comes from the first source (arguments, environment, project file) that sets any of the four.
 
     Raises:
         ConfigError: One source sets two of them, a file is invalid, or only one of `key_file` and `allow` is set.
@@ -362,13 +376,15 @@ def _choose_security(values: dict[str, Any], origins: dict[str, str], sources: l
     if values["key_file"] is not None:
         if not values["allow"]:
             raise ConfigError(
-                f"key_file = {str(values['key_file'])!r} ({origins['key_file']}): needs allow: the public keys of all "
-                "nodes and clients, as `zhero keygen --node` prints them, or a file with them"
+                f"key_file = {str(values['key_file'])!r} ({origins['key_file']}): this setting needs `allow` too. Set "
+                "`allow` to the public keys of all "
+                "nodes and clients, as `zhero keygen --node` prints them, or to a file that contains them"
             )
         values["identity"] = read_identity(values["key_file"], values["allow"])
     elif values["allow"] and origins["key_file"] == "default":
         raise ConfigError(
-            f"allow ({origins['allow']}): needs key_file, this node's private key from `zhero keygen --node`"
+            f"allow ({origins['allow']}): this setting needs `key_file` too, the file with this node's private key "
+            "from `zhero keygen --node`"
         )
 
 
@@ -388,13 +404,18 @@ def _require_secret_for_remote_access(settings: Settings) -> None:
 
 
 def _check_advertised_port(settings: Settings) -> None:
-    """Raise `ConfigError` if `advertise` has a fixed port but `bind` has none, as nothing could forward to it."""
+    """Raise `ConfigError` if `advertise` has a fixed port but `bind` picks a random port.
+
+    A proxy could not forward the advertised port to a port that it does not know in advance.
+    """
     _, port = parse_endpoint(settings.bind) or ("", 0)
     _, advertised = parse_endpoint(settings.advertise or "") or ("", 0)
     if advertised and not port:
         raise ConfigError(
-            f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): has a fixed port, but bind = "
-            f"{settings.bind!r} picks any free port. Bind to a fixed port too, or advertise port 0 for the bound port"
+            f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): this address has a fixed port, "
+            "but bind = "
+            f"{settings.bind!r} picks any free port. Bind to a fixed port too, or use port 0 in `advertise`, which "
+            "stands for the bound port"
         )
 
 
@@ -461,7 +482,10 @@ def _read_project() -> _ProjectConfig:
         table, origin = _read_toml(zhero_toml), str(zhero_toml)
     _reject_unknown(table, VALIDATORS, "setting", f" ({origin})")
     if "secret" in table:
-        raise ConfigError(f"secret must not be in {origin}, which others can read: use ZHERO_SECRET or secret_file")
+        raise ConfigError(
+            f"`secret` must not be in {origin}, because other people can read that file: use ZHERO_SECRET or "
+            "secret_file"
+        )
     # Tests must not join the application that runs on the same machine, or use its journal.
     if is_test():
         table = {name: value for name, value in table.items() if name not in DEPLOYMENT_SETTINGS}

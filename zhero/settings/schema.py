@@ -61,7 +61,10 @@ def _schema_for(name: str, hint: Any) -> dict[str, Any]:
 
 
 def _descriptions() -> dict[str, str]:
-    """Return the description of each setting from the docstring of `Settings`. Under `python -OO` there are none."""
+    """Return the description of each setting, taken from the docstring of `Settings`.
+
+    The result is empty under `python -OO`, which removes docstrings.
+    """
     _, _, attributes = (Settings.__doc__ or "").partition("Attributes:\n")
     descriptions: dict[str, str] = {}
     for name, text in re.findall(r"^ {8}(\w+): (.*(?:\n {12}.*)*)", attributes, re.M):
