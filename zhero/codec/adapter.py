@@ -34,7 +34,7 @@ class ParamsUnfit(ParamsInvalid):
 
 
 class Adapter(Protocol):
-    """A converter between the values of one annotation and plain data."""
+    """A converter between the values of one annotated type and plain data, which is data that zhero can serialize."""
 
     def is_instance(self, value: object) -> bool:
         """Return whether the value already has the annotated type, as opposed to being plain data."""
@@ -58,12 +58,18 @@ class Adapter(Protocol):
 
 
 def dump_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert one part of a value to plain data. If that fails, add `step` to the path in the error."""
+    """Convert an element or field of a larger value to plain data.
+
+    If that fails, add `step`, the element's index or the field's name, to the path in the error message.
+    """
     return value if adapter is None else _with_path(step, adapter.dump, value)
 
 
 def load_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert one part of a value from plain data. If that fails, add `step` to the path in the error."""
+    """Convert an element or field of a larger value from plain data to its annotated type.
+
+    If that fails, add `step`, the element's index or the field's name, to the path in the error message.
+    """
     return value if adapter is None else _with_path(step, adapter.load, value)
 
 
@@ -76,5 +82,5 @@ def _with_path(step: str, convert: Callable[[Any], Any], value: Any) -> Any:
 
 
 def type_name(value: object) -> str:
-    """Return the name of a value's type. Errors show the type because the value may be sensitive."""
+    """Return the name of a value's type. Error messages show the type and not the value, which may be sensitive."""
     return type(value).__name__

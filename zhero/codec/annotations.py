@@ -52,7 +52,10 @@ _SEQUENCES = (list, tuple, set, frozenset)
 
 
 class AnnotationScope:
-    """The module in which annotations are evaluated, and a cache of adapters that lets types be recursive."""
+    """The context in which type annotations are evaluated: a module, and a cache of the adapters created so far.
+
+    The cache makes it possible to create adapters for recursive types.
+    """
 
     def __init__(self, module: str | None) -> None:
         self.module = module
@@ -97,7 +100,7 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
 
 
 def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether an annotation names at least one class, other than None, whose values can be sent."""
+    """Return whether an annotation names at least one class, other than None, whose values zhero can serialize."""
     classes = classes_of(hint, scope)
     return any(
         _adapter_for_class(origin, (), scope) or supported_type(origin)
@@ -107,7 +110,7 @@ def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
 
 
 def unserializable_type_name(hint: Any, scope: AnnotationScope) -> str | None:
-    """Return the name of the annotated type if none of its values can ever be sent, and otherwise None."""
+    """Return the name of the annotated type if zhero can never serialize a value of that type, and otherwise None."""
     classes = [origin for origin in classes_of(hint, scope) if origin is not type(None)]
     for origin in classes:
         if origin is Any or getattr(origin, "_is_protocol", False):  # `Any` is a class too.
@@ -131,7 +134,10 @@ def classes_of(hint: Any, scope: AnnotationScope) -> list[type[Any]]:
 
 
 def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]:
-    """Return the class of each alternative of an annotation, or None for one that names no class, such as `Any`."""
+    """Return the class of each alternative in an annotation such as `int | str`.
+
+    An alternative that names no class, such as `Any`, gives None.
+    """
     try:
         hint = scope.evaluate(hint)
     except _RESOLUTION_ERRORS:
@@ -176,13 +182,13 @@ def _adapter_for_class(origin: Any, parts: tuple[Any, ...], scope: AnnotationSco
 
 
 def _field_adapters(origin: type[Any], scope: AnnotationScope) -> dict[str, Adapter]:
-    """Return the adapter of each field of a class that needs one, by attribute name."""
+    """Return a dict from field name to adapter, for those fields of a class whose values need conversion."""
     candidates = {name: adapter_for(hint, scope) for name, hint in _hints_of(origin).items()}
     return {name: adapter for name, adapter in candidates.items() if adapter is not None}
 
 
 def _hints_of(origin: type[Any]) -> dict[str, Any]:
-    """Return the annotations of a class and its bases. They stay unevaluated if any of them cannot be resolved."""
+    """Return the annotations of a class and its bases. If one of them cannot be evaluated, return all unevaluated."""
     try:
         return typing.get_type_hints(origin, include_extras=True)
     except _RESOLUTION_ERRORS:
@@ -197,11 +203,15 @@ def _hints_of(origin: type[Any]) -> dict[str, Any]:
 
 
 class _UnresolvedAdapter:
-    """The adapter for an annotation that cannot be evaluated at runtime. Plain data still passes through."""
+    """The adapter for an annotation that cannot be evaluated at runtime.
+
+    It accepts only values that need no conversion.
+    """
 
     def __init__(self, hint: object, reason: str) -> None:
         self._reason = (
-            f"its annotation {hint!r} cannot be resolved ({reason}): define and import it at the top level of the "
+            f"its annotation {hint!r} cannot be resolved ({reason}): define and import the type at the top level of "
+            "the "
             "module"
         )
 
@@ -351,7 +361,7 @@ class _NamedTupleAdapter:
         elif isinstance(value, tuple | list) and len(cast("list[Any]", value)) <= len(self._parts):
             values = dict(zip(self._parts, cast("list[Any]", value), strict=False))
         else:
-            raise AnnotationMismatch(f"expected a {self._type.__name__}, or its {len(self._parts)} values")
+            raise AnnotationMismatch(f"expected a {self._type.__name__}, or a list of its {len(self._parts)} values")
         parts = {name: load_part(self._parts.get(name), item, f".{name}") for name, item in values.items()}
         try:
             return self._type(**parts)
@@ -385,7 +395,7 @@ class _DictAdapter:
             }
         except TypeError:
             raise AnnotationMismatch(
-                "a key would be sent as a dict, which is unhashable: use another key type"
+                "a key of this dict would itself be sent as a dict, which is unhashable: use another key type"
             ) from None
 
 
@@ -422,7 +432,10 @@ def _typed_dict(origin: type[Any], scope: AnnotationScope) -> Adapter | None:
 
 
 class _UnionAdapter:
-    """The adapter for a union. Types that need no adapter take priority, so `Colour | str` keeps a string as is."""
+    """The adapter for a union of types.
+
+    Types that need no conversion are tried first. For example, with `Colour | str`, a string stays a string.
+    """
 
     def __init__(self, plain: list[Any], adapters: list[Adapter]) -> None:
         self._plain = plain
@@ -451,7 +464,10 @@ class _UnionAdapter:
 
 
 def _first_successful(converters: Iterable[Callable[[Any], Any]]) -> Callable[[Any], Any]:
-    """Return a converter that tries each given one in turn. If all fail, it raises the first error."""
+    """Return a function that tries the converters in order, and returns the first successful result.
+
+    If all converters fail, the function raises the error of the first converter.
+    """
     candidates = list(converters)
 
     def convert(value: Any) -> Any:
@@ -473,7 +489,7 @@ def _union(parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
 
 
 def list_of(adapter: Adapter | None) -> Adapter:
-    """Return an adapter for a list whose elements use the given adapter, or are unconverted if it is None."""
+    """Return an adapter for a list that converts each element with `adapter`. With None, elements are not converted."""
     return _ElementsAdapter(list, adapter)
 
 

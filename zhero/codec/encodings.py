@@ -26,7 +26,10 @@ from typing import Any, NamedTuple, NoReturn
 from ..errors import ZheroError
 
 RUN_MAX_COUNT = 32
-"""The maximum number of ids in one run. It bounds the memory that 17 received bytes can expand to."""
+"""The maximum number of consecutive job ids that are encoded together as one range.
+
+A range takes 17 bytes on the wire, so this limit bounds the memory that a small frame can occupy when it is decoded.
+"""
 
 _ID_BYTES = 16
 _RUN_BYTES = _ID_BYTES + 1
@@ -39,7 +42,7 @@ _call: Callable[[Callable[[Any], Any], Any], Any] = call  # pyright: ignore[repo
 
 
 class WireError(ZheroError):
-    """The base class of errors for bytes that this node cannot accept as a frame."""
+    """The base class of errors for received bytes that are not an acceptable network frame."""
 
 
 class WireInvalid(WireError):
@@ -121,7 +124,7 @@ def choice(values: dict[str, Any], where: str, pack: Callable[[Any], str] | None
 
 
 def optional(encoding: Encoding) -> Encoding:
-    """Extend an encoding to accept None."""
+    """Return an encoding that accepts None as well as the values of the given encoding."""
     unpack_one, pack_one = encoding.unpack, encoding.pack
 
     def unpack(raw: Any) -> Any:
@@ -200,7 +203,7 @@ def _field_getter(names: tuple[str, ...]) -> Callable[[Any], Iterable[Any]]:
 
 
 def _row_packer(read: Callable[[Any], Iterable[Any]], encodings: list[Encoding]) -> Callable[[Any], list[Any]]:
-    """Return a function that reads a value's fields into a list, and packs those that msgpack cannot accept."""
+    """Return a function that converts a record or tuple to a list of field values that msgpack can serialize."""
     packed = [
         (index, encoding.pack, encoding.passthrough)
         for index, encoding in enumerate(encodings)
@@ -279,7 +282,9 @@ def cache_last(encoding: Encoding) -> Encoding:
 
 
 def tagged_list(numbers: Mapping[type, int], encoding_for: Callable[[type], Encoding], where: str) -> Encoding:
-    """Return the encoding of a list of mixed record types. Each element is its type id followed by its fields.
+    """Return the encoding of a list whose elements may be of different record types.
+
+    Each element is encoded as its type id followed by its fields.
 
     The encoding of each record type is looked up only when that type occurs.
     """
@@ -377,7 +382,7 @@ def plain_list(kind: type, where: str) -> Encoding:
 
 
 def repeats(encoding: Encoding, where: str) -> Encoding:
-    """Return the encoding of a list of frozen records, in which nil repeats the previous element."""
+    """Return a compact encoding of a list of immutable records: nil stands for a repeat of the previous record."""
     unpack_one, pack_one = encoding.unpack, encoding.pack
     assert pack_one is not None
 
@@ -396,7 +401,11 @@ def repeats(encoding: Encoding, where: str) -> Encoding:
         if type_of(raw) is not list:
             raise_invalid(where, "expected an array")
         if raw and raw[0] is None:
-            raise_invalid(where, "the first element cannot be a repeat")
+            raise_invalid(
+                where,
+                "the first element is nil, which means a repeat of the previous element, but there is no previous "
+                "element",
+            )
         if raw and raw.count(None) == len(raw) - 1:
             return [unpack_one(raw[0])] * len(raw)
         result: list[Any] = []
@@ -419,7 +428,7 @@ def _are_consecutive(jobs: list[int]) -> bool:
 
 
 def ids(where: str) -> Encoding:
-    """Return the encoding of a list of job ids as runs of consecutive ids."""
+    """Return a compact encoding of a list of job ids, in which consecutive ids are encoded as a range."""
 
     def pack(jobs: list[int]) -> bytes:
         if len(jobs) == 1:
@@ -444,7 +453,7 @@ def ids(where: str) -> Encoding:
             first, extra = int.from_bytes(raw[index : index + _ID_BYTES]), raw[index + _ID_BYTES]
             if extra:
                 if extra >= RUN_MAX_COUNT or first + extra >= _ID_END:
-                    raise_invalid(where, "invalid run of ids")
+                    raise_invalid(where, "a range of consecutive job ids is too long or exceeds the highest id")
                 jobs += accumulate(repeat(1, extra), initial=first)  # `range` is slower for such large numbers.
             else:
                 jobs.append(first)
@@ -454,7 +463,7 @@ def ids(where: str) -> Encoding:
 
 
 class Column(NamedTuple):
-    """One column of a table. `read` extracts the column's value from a row."""
+    """One column of a list that is encoded column by column. `read` returns the column's value for one list element."""
 
     read: Callable[[Any], Any]
     encoding: Encoding
@@ -462,7 +471,10 @@ class Column(NamedTuple):
 
 
 def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any]], where: str) -> Encoding:
-    """Return the encoding of a list of rows as columns. The first column has the job ids and sets the row count."""
+    """Return an encoding that stores a list of records column by column, with one array for each field.
+
+    The first column holds the job ids, and determines the number of rows.
+    """
     (read_id, (pack_ids, unpack_ids, *_), _), *others = columns
     assert pack_ids is not None
 
@@ -492,7 +504,7 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
             column = encoding.unpack(raw_column)
             if len(column) != len(jobs):
                 if not is_collapsible or len(column) != 1:
-                    raise_invalid(where, "columns of different lengths")
+                    raise_invalid(where, "the table has columns of different lengths")
                 values.append(repeat(column[0]))
             else:
                 values.append(column)
@@ -502,7 +514,10 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
 
 
 def jobs_table(encoding: Encoding) -> Encoding:
-    """Add a fast path for a single job to the encoding of a table of ids and arguments. It saves 90% of the calls."""
+    """Wrap the encoding of a list of (job id, arguments) pairs with a fast path for a list of exactly one job.
+
+    For such a list, the fast path avoids 90% of the function calls.
+    """
     pack_many, unpack_many = encoding.pack, encoding.unpack
     assert pack_many is not None
 

@@ -40,7 +40,11 @@ _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
 _CONTAINER_MARKERS = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-"""The first bytes of msgpack arrays and maps. They also occur in strings and ids, so their count is an upper bound."""
+"""The byte values with which a msgpack array or map can begin.
+
+The same values also occur inside strings and ids, so counting them gives an upper bound on the number of arrays and
+maps.
+"""
 
 
 class WireVersion(WireError):
@@ -60,7 +64,7 @@ class WireCluster(WireError):
 
 
 def cluster_tag(name: str) -> bytes:
-    """Return the tag that marks the frames of a cluster."""
+    """Return a short hash of the cluster's name. Every frame carries it, so other clusters reject the frame."""
     return blake2b(name.encode(), digest_size=_TAG_BYTES).digest()
 
 
@@ -79,9 +83,9 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     try:
         data = _HEADER + pack_row([cluster, *_pack_frame(frame)])
     except OverflowError as error:
-        raise WireInvalid(f"an integer is out of range: {error}") from error
+        raise WireInvalid(f"an integer in the frame is out of range: {error}") from error
     if len(data) > FRAME_MAX_BYTES:
-        raise WireInvalid(f"{len(data)} bytes; a frame has at most {FRAME_MAX_BYTES}")
+        raise WireInvalid(f"the frame has {len(data)} bytes, but the limit is {FRAME_MAX_BYTES}")
     return data
 
 
@@ -99,7 +103,7 @@ def decode(data: bytes, cluster: bytes) -> Frame:
     """
     size = len(data)
     if size > FRAME_MAX_BYTES:
-        raise WireInvalid(f"{size} bytes; a frame has at most {FRAME_MAX_BYTES}")
+        raise WireInvalid(f"the frame has {size} bytes, but the limit is {FRAME_MAX_BYTES}")
     if data[:_HEADER_BYTES] != _HEADER:
         if size < _HEADER_BYTES or not data.startswith(_MAGIC):
             raise WireInvalid("not a zhero frame")
@@ -129,7 +133,7 @@ def _unpack_large(body: bytes) -> Any:
         nonlocal remaining
         remaining -= 1
         if remaining < 0:
-            raise WireInvalid(f"more than {ARRAYS_MAX_COUNT} arrays")
+            raise WireInvalid(f"the frame has more than {ARRAYS_MAX_COUNT} arrays")
         return container
 
     return unpackb(body, list_hook=count, object_hook=count)
@@ -138,7 +142,7 @@ def _unpack_large(body: bytes) -> Any:
 def _check_counts(lists: list[Any]) -> None:
     for messages in lists:
         if type_of(messages) is list and len(messages) > MESSAGES_MAX_COUNT:
-            raise WireInvalid(f"{len(messages)} messages; a frame has at most {MESSAGES_MAX_COUNT}")
+            raise WireInvalid(f"the frame has {len(messages)} messages, but the limit is {MESSAGES_MAX_COUNT}")
 
 
 def _compile_frame() -> tuple[Callable[[Frame], list[Any]], Callable[[Any], Frame]]:

@@ -78,7 +78,7 @@ class FunctionAdapter:
         self.is_result_plain = self._result_adapter is None
 
     def unserializable_result_type(self) -> str | None:
-        """Return the name of the annotated return type if it can never be sent, and otherwise None.
+        """Return the name of the function's return type if zhero can never serialize it, and otherwise None.
 
         This method caches nothing, so it is safe to call while the function's module is still being imported.
         """
@@ -95,7 +95,10 @@ class FunctionAdapter:
         )
 
     def describe_params(self) -> dict[str, tuple[str, str | None]]:
-        """Return each parameter's annotation and default as display text. The default is None if it is required."""
+        """Return the annotation and the default value of each parameter as text, for display.
+
+        The default is None for a required parameter.
+        """
         return {
             parameter.name: (
                 "" if parameter.annotation is parameter.empty else inspect.formatannotation(parameter.annotation),
@@ -141,7 +144,9 @@ class FunctionAdapter:
             return value
 
     def result_loader(self) -> Callable[[Any], Any] | None:
-        """Return a function that converts a received result to its annotated type, or None if none is needed."""
+        """Return a function that converts a received result to the annotated return type, or None if no conversion is
+        needed.
+        """
         self.read_annotations()
         return None if self._result_adapter is None else self._load_result
 

@@ -1,6 +1,6 @@
 """Inspection of encoded job arguments on behalf of the engine, which treats them as opaque bytes.
 
-The engine needs this to match pauses, to apply per-argument limits, and to detect duplicate jobs.
+The engine needs this to match jobs against pause rules, to apply per-argument limits, and to detect duplicate jobs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from .values import decode, encode
 
 
 def matches(params: bytes, where: bytes) -> bool:
-    """Return whether the encoded arguments contain every name and value in `where`. Invalid data never matches."""
+    """Return whether a job's encoded arguments contain every name and value in `where`.
+
+    Return False if either cannot be decoded.
+    """
     wanted = _decode_dict(where)
     try:
         decoded: Any = decode(params)
@@ -51,8 +54,8 @@ def read_param(params: bytes, name: str) -> bytes | None:
 def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
     """Return the deduplication key of a job: a hash of the task name and the arguments that the rule compares.
 
-    Omitted arguments take their default values. The order of dict keys does not matter, and a whole number has the same
-    hash as an int and as a float.
+    Omitted arguments take their default values. The order of dict keys does not matter, and equal numbers such as `1`
+    and `1.0` give the same key.
     """
     try:
         decoded: Any = {**_decode_dict(rule.defaults), **decode(params)}

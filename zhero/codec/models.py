@@ -3,7 +3,7 @@
 The first three are sent as a dict of their constructor's arguments, and rebuilt by calling the constructor. Defaults
 fill in fields that a sender with another version did not know. Pydantic does its own conversion and validation.
 
-This module imports none of these libraries: an application that uses one has already imported it.
+This module does not import attrs, msgspec or pydantic. An application that uses such a library has already imported it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def is_record(model: type[Any]) -> bool:
 
 
 def _attributes_of(model: type[Any]) -> dict[str, str]:
-    """Map each constructor parameter of a record class to the attribute that stores it."""
+    """Map each constructor parameter of a dataclass, attrs class or msgspec struct to the attribute that stores it."""
     if hasattr(model, "__attrs_attrs__"):
         return {
             getattr(field, "alias", None) or field.name.lstrip("_"): field.name
@@ -46,9 +46,10 @@ def _attributes_of(model: type[Any]) -> dict[str, str]:
 
 
 def ambiguous_type_message(value: object, other: str) -> str:
-    """Return the error message for a value whose plain data would be rebuilt as a different type."""
+    """Return the error message for a value that the receiver would rebuild as an instance of a different class."""
     return (
-        f"this {type_name(value)} would arrive as a {other}: annotate it with {type_name(value)}; "
+        f"this {type_name(value)} would arrive as a {other} in the job: annotate the parameter with "
+        f"{type_name(value)}; "
         f"in a union, give each type a distinguishing field, such as kind: Literal['{type_name(value).lower()}']"
     )
 
@@ -178,7 +179,7 @@ class _PydanticAdapter:
 
 
 def _to_plain(value: Any) -> Any:
-    """Convert the objects that remain in pydantic's output to plain data that pydantic can parse again."""
+    """Convert any objects in the output of pydantic's `dump_python` to serializable values that pydantic can parse."""
     if isinstance(value, Enum):
         return _to_plain(value.value)
     if isinstance(value, dict):
@@ -194,7 +195,7 @@ def _to_plain(value: Any) -> Any:
 
 
 def _find_type_change(sent: Any, received: Any) -> str:
-    """Return an error message if a round trip changed the class of a model, and otherwise "".
+    """Return an error message if serializing and rebuilding a pydantic model changed its class, and otherwise "".
 
     That happens to a subclass of the annotated model, and to union alternatives with the same fields.
     """

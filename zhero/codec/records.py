@@ -41,7 +41,7 @@ from .type_ids import TYPE_IDS
 
 _PLAIN = (int, bool, str, bytes)
 _BUFFER_BYTES = 512
-"""The initial size of the packer's buffer. msgpack's default is so large that allocating it needs a system call."""
+"""The initial size of msgpack's output buffer. The default is so large that allocating it needs a system call."""
 
 
 def encoding_for(hint: Any, where: str) -> Encoding:
@@ -128,7 +128,11 @@ def _evaluate_hint(module: str, text: str) -> Any:
 
 @cache
 def _hints_of(kind: Any) -> dict[str, Any]:
-    """Return the type of each field. Many records share a hint, which `get_type_hints` would evaluate each time."""
+    """Return the type of each field of a dataclass or named tuple.
+
+    Many dataclasses have the same annotations, so each is evaluated only once. `get_type_hints` would evaluate them
+    every time.
+    """
     if not _is_record(kind):
         return get_type_hints(kind)
     return {name: _evaluate_hint(kind.__module__, text) for name, text in kind.__annotations__.items()}
@@ -144,7 +148,10 @@ def _compile_record(kind: Any) -> Encoding:
 
 
 def _with_success_fast_path(encoding: Encoding) -> Encoding:
-    """Add a fast path for successes to the encoding of `Outcome`, as every job with a result has its own outcome."""
+    """Wrap the encoding of `Outcome` with a fast path for successful jobs.
+
+    This case is frequent and cannot be cached, because every job that returns a value has its own `Outcome`.
+    """
     pack_any, unpack_any, status, empty_result = encoding.pack, encoding.unpack, SUCCEEDED.status, SUCCEEDED.result
     assert pack_any is not None
     assert Outcome.__match_args__ == ("status", "result", "failure")  # A new field must be added below.
@@ -166,7 +173,10 @@ def _with_success_fast_path(encoding: Encoding) -> Encoding:
 
 
 _record: Callable[[Any], Encoding] = cache(_compile_record)
-"""The encoding of a record type, compiled on first use. Compiling all types would more than double startup time."""
+"""A function that returns the encoding of a dataclass, and builds it on first use.
+
+Building the encodings of all classes at import would more than double the startup time.
+"""
 
 
 def _tagged_list(kinds: tuple[type, ...], where: str) -> Encoding:

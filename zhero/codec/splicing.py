@@ -28,7 +28,7 @@ def _header(kind: str, count: int) -> bytes:
 
 
 def _with_params(params: bytes, replacements: Sequence[tuple[str, bytes]]) -> bytes:
-    """Add encoded values to encoded arguments, replacing arguments of the same name."""
+    """Add already encoded values to a job's encoded arguments. A new value replaces an argument with the same name."""
     existing = cast("dict[str, Any]", decode(params))
     names = dict(replacements)
     if not names.keys().isdisjoint(existing):
@@ -53,4 +53,4 @@ def _elements(value: bytes) -> list[bytes] | None:
 
 
 VALUES = ValueCodec(_with_params, _list_of, _elements)
-"""The splicing operations that the engine uses for workflows."""
+"""The operations on encoded values with which the engine passes results from one workflow step to the next."""

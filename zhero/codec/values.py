@@ -53,7 +53,8 @@ allocate.
 EXTENSION_MAX_DEPTH = 8
 """The maximum nesting depth of tuples and sets.
 
-Each level needs its own packer. With lists of the maximum depth inside each level, they use 3 MiB of C stack.
+Each level needs its own msgpack packer. If every level also contains lists of the maximum depth, these packers use 3
+MiB of C stack.
 """
 
 SAME_HASH_MAX_COUNT = 100
@@ -110,7 +111,7 @@ def encode(value: object, name: str) -> bytes:
 
 
 def encode_all(values: Iterable[object], name: str) -> list[bytes]:
-    """Encode several values with one packer. Creating a packer costs as much as encoding a small value.
+    """Encode several values with one msgpack packer, because creating a packer costs as much as encoding a small value.
 
     Raises:
         ParamsInvalid: One of the values cannot be sent.
@@ -169,7 +170,7 @@ def _pack_datetime(value: datetime | time) -> bytes:
     name = None
     if zone is not None and key is None:
         if offset is None:
-            raise ValueError("its time zone has no fixed offset")
+            raise ValueError("the value's time zone has no fixed offset")
         name = value.tzname()
         if name == timezone(offset).tzname(None):
             name = None
@@ -199,14 +200,14 @@ def _to_base_datetime(base: type[datetime], value: datetime) -> datetime:
     date_and_time = (value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond)
     converted = base(*date_and_time, value.tzinfo, fold=value.fold)
     if converted != value:
-        raise ValueError("it has sub-microsecond precision, which datetime cannot store")
+        raise ValueError("the value has sub-microsecond precision, which datetime cannot store")
     return converted
 
 
 def _to_base_timedelta(base: type[timedelta], value: timedelta) -> timedelta:
     converted = base(value.days, value.seconds, value.microseconds)
     if converted != value:
-        raise ValueError("it has sub-microsecond precision, which timedelta cannot store")
+        raise ValueError("the value has sub-microsecond precision, which timedelta cannot store")
     return converted
 
 
@@ -234,7 +235,7 @@ _BUILT_FROM_FIELDS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
-    """Return the supported type that a class is or derives from, or None."""
+    """Return the serializable type that a class is, or that it derives from. Return None if there is no such type."""
     if kind in _PLAIN:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
@@ -249,7 +250,10 @@ def _to_base_type(value: Any) -> Any:
 
 
 def to_subclass(kind: type, value: Any) -> Any:
-    """Convert a value to a subclass of its type. Return it unchanged if the result would not be equal."""
+    """Convert a value to `kind`, a subclass of the value's type.
+
+    If the converted value would not be equal to the original, return the original.
+    """
     if isinstance(value, kind) or supported_type(kind) is not _type_of(value):
         return value
     make: Callable[[Any, Any], Any] = (
@@ -263,7 +267,10 @@ def to_subclass(kind: type, value: Any) -> Any:
 
 
 def _pack_extended(extension_depth: int, value: Any) -> Any:
-    """Convert a value that msgpack cannot represent exactly. `extension_depth` counts enclosing tuples and sets."""
+    """Convert a value that msgpack cannot represent exactly to a msgpack extension type or to its base type.
+
+    `extension_depth` is the number of tuples and sets that enclose the value.
+    """
     kind = _type_of(value)
     plain = _PACK_PLAIN.get(kind)
     if plain is not None:
@@ -302,7 +309,11 @@ def _unpack_datetime(kind: type[datetime] | type[time], payload: bytes) -> datet
 
 
 def _in_zone(value: datetime | time, key: str) -> datetime | time:
-    """Attach the time zone to a value. Keep its fixed offset if the zone is unknown here or has another offset."""
+    """Return a copy of a datetime or time in the time zone named `key`.
+
+    Return the value unchanged, with its fixed UTC offset, if this host does not know the zone or the zone gives a
+    different offset.
+    """
     try:
         zoned = value.replace(tzinfo=load_zone(key))
     except (LookupError, ValueError, OSError):
@@ -340,7 +351,7 @@ def _unpack_extended(extension_depth: int, code: int, payload: bytes) -> Any:
         raise ValueError("nested too deeply")
     elements = _decode_checked(payload, extension_depth + 1)
     if type(elements) is not list:
-        raise ValueError(f"code {code} without a list of elements")
+        raise ValueError(f"the msgpack extension with code {code} does not contain a list of elements")
     if code != _TUPLE:
         _check_hashes(elements)  # pyright: ignore[reportUnknownArgumentType]
     return _UNPACK_NESTED[code](elements)
@@ -352,9 +363,9 @@ _UNPACK = [partial(_unpack_extended, extension_depth) for extension_depth in ran
 # --- unsupported values -----------------------------------------------------------------------------------------------
 
 _EXT_MARKERS = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
-"""The first bytes of msgpack's ext types."""
+"""The byte values with which a msgpack extension type can begin."""
 _BIN_AND_EXT_MARKERS = bytes(range(0xC4, 0xC7)) + _EXT_MARKERS
-"""The first bytes of msgpack's bin and ext types.
+"""The byte values with which a msgpack binary string or extension type can begin.
 
 Despite `strict_types`, the packer accepts a bytearray or memoryview as bytes, and lets a caller's `ExtType` pass.
 Output that has none of these bytes cannot contain such a value.
@@ -362,7 +373,10 @@ Output that has none of these bytes cannot contain such a value.
 
 
 def _are_flat(values: list[Any]) -> bool:
-    """Return whether all values are dicts from strings to scalars, as is usual. No Python code runs per item."""
+    """Return whether all values are dicts with string keys and scalar values, which is the usual case.
+
+    For speed, the check runs no Python code for each item.
+    """
     return (
         {*map(_type_of, values)} == {dict}
         and _PLAIN.issuperset(map(_type_of, chain.from_iterable(map(_values_of, values))))
@@ -371,7 +385,10 @@ def _are_flat(values: list[Any]) -> bool:
 
 
 def _is_supported(value: object) -> bool:
-    """Return whether a value survives a round trip unchanged. The packer must have accepted it, so it has no cycle."""
+    """Return whether a value is unchanged after it is encoded and decoded.
+
+    Call this only for a value that msgpack has already encoded, because this function does not detect cycles.
+    """
     pending: list[Any] = [value]
     for item in pending:  # The list grows during the iteration.
         if _type_of(item) in _PLAIN:
@@ -411,7 +428,10 @@ class _Location:
 
 
 def _explain(value: object, name: str) -> str:
-    """Return the path to the first part of a value that cannot be sent and the reason, or "" if there is none."""
+    """Return an error message that locates the first part of a value that cannot be serialized, and gives the reason.
+
+    Return "" if the whole value can be serialized.
+    """
     stack: list[Iterator[_Location]] = [iter((_Location(value, name, None, 0, 0),))]
     while stack:
         location = next(stack[-1], None)
@@ -438,9 +458,9 @@ def _problem_at(location: _Location) -> str:
             return "contains itself"
         parent = parent.parent
     if location.container_depth >= CONTAINER_MAX_DEPTH:
-        return f"lists and dicts are nested deeper than {CONTAINER_MAX_DEPTH}"
+        return f"lists and dicts are nested deeper than {CONTAINER_MAX_DEPTH} levels"
     if kind in _PACK_NESTED and location.extension_depth >= EXTENSION_MAX_DEPTH:
-        return f"tuples and sets are nested deeper than {EXTENSION_MAX_DEPTH}"
+        return f"tuples and sets are nested deeper than {EXTENSION_MAX_DEPTH} levels"
     return _hash_problem(value) if kind in _HASHED else ""
 
 
@@ -456,7 +476,7 @@ def _scalar_problem(value: Any) -> str:
     try:
         Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
     except UnicodeEncodeError:
-        return "text with lone surrogates cannot be sent"
+        return "text with lone surrogates cannot be sent, because it is not valid Unicode"
     except Exception as error:
         return f"this {type(value).__name__} cannot be sent: {error}"
     return ""

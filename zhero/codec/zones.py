@@ -42,7 +42,7 @@ def zone_key(value: datetime | time) -> str | None:
     local = _local_key()
     if local is not None and _offsets(value.replace(tzinfo=load_zone(local))) == offsets:
         return local
-    raise ValueError("its time zone cannot be identified; use a ZoneInfo such as ZoneInfo('Europe/Berlin')")
+    raise ValueError("the value's time zone cannot be identified; use a ZoneInfo such as ZoneInfo('Europe/Berlin')")
 
 
 def load_zone(key: str) -> tzinfo:
