@@ -24,17 +24,23 @@ from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_en
 
 PROBE_TIMEOUT_S = 1.0
 LOCAL_PROBE_TIMEOUT_S = 0.25
-"""Timeout of a probe of a node on this host."""
+"""The timeout for testing whether a node on this host still accepts connections."""
 REFUSED_RETRY_S = 1.0
-"""Delay before a second probe, when the refusal may have come from a firewall."""
+"""The delay before a refused connection is tried a second time, in case a firewall refused it only briefly."""
 RESET_RETRY_S = 0.01
 """Delay before a new connection attempt, when the previous one was accepted and then reset."""
 STRAGGLERS_S = 2 * RESET_RETRY_S
-"""Extra time for the remaining probes. It is enough for a local port to refuse even a second attempt."""
+"""How much longer `check_vacant` waits for the remaining probes once it has found a suitable live node.
+
+The time is long enough for a closed local port to refuse even a second connection attempt.
+"""
 ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses reserved for documentation. The route to them is the host's default route."""
+"""IP addresses that are used to look up the host's default route.
+
+They are reserved for documentation, so no host has a more specific route to them.
+"""
 RESOLVED_MAX_COUNT = 100
-"""Limit on the addresses that are used for one host name."""
+"""The maximum number of IP addresses that are used for one host name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +57,9 @@ def public_endpoints(
 ) -> PublicEndpoints:
     """Return the endpoints at which peers reach this node's bound sockets.
 
-    A node that is bound to all interfaces uses the first of these addresses that exists: that of the route to the first
-    remote seed, that of the default route, any routable address of this host, the loopback address.
+    A node that is bound to all interfaces must choose one address. In order of preference, it uses the local address of
+    the route to the first remote seed, the local address of the default route, any routable address of this host, or
+    the loopback address.
 
     Args:
         inbox: The bound endpoint for messages.
@@ -98,7 +105,7 @@ def _addresses(family: socket.AddressFamily) -> Iterator[str]:
 
 
 def _address_of_interface(name: str) -> str | None:
-    """Return an interface's first IPv4 address. There is no portable API, but this works on Linux and BSD."""
+    """Return the first IPv4 address of a network interface, or None. The system call works only on Linux and BSD."""
     if sys.platform == "win32":
         return None
     import fcntl
@@ -122,13 +129,16 @@ def _ipv6_address_of_interface(name: str) -> str | None:
 
 
 def _is_routable(address: str) -> bool:
-    """Return whether other hosts can use the address. A link-local address is ambiguous, so they cannot."""
+    """Return whether other hosts can use this IP address: it is not a loopback, wildcard or link-local address."""
     parsed = ipaddress.ip_address(address.partition("%")[0])
     return not (parsed.is_loopback or parsed.is_link_local or parsed.is_unspecified)
 
 
 def _address_towards(host: str, family: socket.AddressFamily) -> str | None:
-    """Return the local address of the route to `host`, if it is routable. Connecting a UDP socket sends nothing."""
+    """Return the local IP address from which this host would reach `host`, or None if other hosts cannot use it.
+
+    The function only connects a UDP socket, which sends no packet.
+    """
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect((host, 9))
@@ -178,7 +188,11 @@ async def is_refused(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
 
 
 async def probe_listener(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> ProbeResult:
-    """Probe an endpoint. Return GONE if it is certainly unused, REFUSED if it only refuses, and otherwise UNKNOWN."""
+    """Test whether a process still listens at an endpoint.
+
+    Return GONE if it is certain that nothing listens there. Return REFUSED if the connection was refused, but a
+    firewall may be the cause. Otherwise return UNKNOWN.
+    """
     if not await is_refused(endpoint, timeout_s):
         return ProbeResult.UNKNOWN
     return ProbeResult.GONE if can_bind_locally(endpoint) else ProbeResult.REFUSED
@@ -197,7 +211,7 @@ async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
 
 
 def can_bind_locally(endpoint: str) -> bool:
-    """Return whether the endpoint is an address of this host and can be bound, which proves that it has no listener.
+    """Return whether the endpoint is on this host and a socket can bind to it, which proves that nothing listens there.
 
     The test does not obstruct a process that starts listening there at the same time.
     """
@@ -216,7 +230,9 @@ def can_bind_locally(endpoint: str) -> bool:
 
 
 async def _refuses(endpoint: str) -> bool:
-    """Connect repeatedly until the connection is refused (True) or the peer sends data (False).
+    """Return True if the endpoint refuses a TCP connection, or False if the peer sends data.
+
+    Retry until either happens.
 
     A killed process loses its connections just before its listening socket, so the system may briefly still accept
     connections for it. A connection therefore counts only when data arrives; libzmq sends its greeting unprompted.
@@ -240,11 +256,13 @@ async def _refuses(endpoint: str) -> bool:
 async def check_vacant(
     endpoints: Sequence[str], timeout_s: float, sufficient: Collection[str] = ()
 ) -> list[bool | None]:
-    """Run `is_vacant` on all endpoints concurrently. The result is None for a probe that was cut short.
+    """Test concurrently, for each endpoint, whether nothing listens there any more.
+
+    The result for an endpoint is None if its test was stopped early.
 
     Args:
-        sufficient: Once one of these endpoints turns out not to be vacant, the other probes get only `STRAGGLERS_S`
-            more.
+        sufficient: Endpoints of which the caller needs only one to be in use. As soon as one of them may have a
+            listener, the other tests are stopped after `STRAGGLERS_S` seconds.
     """
     results: list[bool | None] = [None] * len(endpoints)
     limit = asyncio.timeout(None)

@@ -25,9 +25,9 @@ from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
-"""Longest time that a starting node waits for other starting nodes."""
+"""The longest time that a starting node waits for the lock that lets starting nodes agree on the cluster's name."""
 START_LOCK_POLL_S = 0.01
-SET_CLUSTER_HINT = "set cluster (ZHERO_CLUSTER) to the same name on all nodes and clients"
+SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,10 @@ class Cluster:
 
     @property
     def id_prefix(self) -> bytes:
-        """The prefix of the node ids that belong to the configured key file, or b"" without one."""
+        """The bytes with which this process's node id must start, derived from its key file.
+
+        Empty if it has no key file.
+        """
         return b"" if self.identity is None else self.identity.prefix
 
     def local_discovery(self) -> LocalDiscovery:
@@ -84,7 +87,9 @@ class Cluster:
     def was_named(self, name: str) -> bool:
         """Return whether `name` is a former name of this cluster.
 
-        For a default name, any name that differs only in the path hash counts, as it may be that of a deleted release.
+        A default cluster name ends with a hash of the project's path. If this cluster has a default name, every name
+        that differs only in that hash counts as a former name, because it may belong to a release whose directory has
+        been deleted.
         """
         title, _, path_hash = self.name.rpartition("-")
         is_default = (
@@ -94,15 +99,15 @@ class Cluster:
         return is_default or name in self.former_names
 
     def with_each_name(self) -> list[Cluster]:
-        """Return this cluster, followed by a copy for each former name."""
+        """Return a list with this cluster first, followed by one copy of it for each name that it had before."""
         return [self, *(replace(self, name=name, former_names=()) for name in self.former_names)]
 
     @asynccontextmanager
     async def lock_active_name(self) -> AsyncGenerator[Cluster]:
-        """Yield the result of `with_active_name` while holding a lock that other starting nodes wait for.
+        """Yield this cluster under the name that its running local nodes use, while holding a lock for starting nodes.
 
-        Announce the node inside the `with` block, so that nodes that start together choose the same name. Without
-        former names, nothing is locked or probed.
+        Register the new node in the runtime directory inside the `with` block, so that nodes that start together choose
+        the same name. If the cluster never had another name, this method takes no lock and contacts no node.
         """
         if not self.former_names or self.join:
             yield self
@@ -111,7 +116,10 @@ class Cluster:
             yield await self.with_active_name()
 
     async def with_active_name(self) -> Cluster:
-        """Return this cluster under the name that its running local nodes use, or unchanged if there are none."""
+        """Return a copy of this cluster with the name, current or former, that its running nodes on this host use.
+
+        If no node is running, return the cluster unchanged.
+        """
         if self.former_names and not self.join:
             for candidate in self.with_each_name():
                 if any([not await is_gone(entry) for entry in candidate.local_discovery().entries()]):
@@ -121,7 +129,10 @@ class Cluster:
 
 @asynccontextmanager
 async def _hold_lock(descriptor: int) -> AsyncGenerator[None]:
-    """Lock the open file for the `with` block, then close it. Proceed without the lock if it stays busy too long."""
+    """Lock an open file for the duration of the `with` block, and then close the file.
+
+    If another process holds the lock for longer than `START_LOCK_TIMEOUT_S`, run the block without the lock.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + START_LOCK_TIMEOUT_S
     try:
@@ -133,5 +144,5 @@ async def _hold_lock(descriptor: int) -> AsyncGenerator[None]:
 
 
 async def is_gone(entry: NodeEntry) -> bool:
-    """Return whether it is certain that nothing listens at the entry's endpoint."""
+    """Return whether a registered node has certainly stopped, because nothing listens at its endpoint."""
     return await is_vacant(entry.endpoint, LOCAL_PROBE_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""The runtime directory, in which each node announces itself to the same user's other processes on this host.
+"""The runtime directory, in which each node registers itself so that the user's other local processes can find it.
 
     <runtime directory>/<cluster>/<node id>.json      mode 0600, in directories of mode 0700
 
@@ -33,20 +33,24 @@ SUFFIX = ".json"
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
 """The loopback address through which to reach each wildcard address."""
 STANDARD_DIRS = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
-"""The usual values of `XDG_RUNTIME_DIR` and `TMPDIR`, which also serve processes that lack these variables."""
+"""The usual values of `XDG_RUNTIME_DIR` and `TMPDIR`.
+
+These directories are always used too, so that a process without those variables can still find the nodes.
+"""
 RUNTIME_DIR_HINT = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeEntry:
-    """A node's announcement in the runtime directory. The field names are the keys of the JSON file.
+    """The file with which a node registers itself in the runtime directory. The field names are its JSON keys.
 
     Attributes:
         boot: The node's boot time, which increases with each start.
         endpoint: The endpoint that the node has bound, such as "tcp://127.0.0.1:40123".
         version: The node's zhero version.
         started_at_ms: The start time on the node's own clock, for display and sorting.
-        key: The mark of the secret that the node listens with (see `secrets.py`), or "" without encryption.
+        key: The public identifier of the secret that the node listens with (see `secrets.py`), or "" without
+            encryption.
         door: An additional endpoint on which the node listens for other hosts, or "".
     """
 
@@ -123,13 +127,15 @@ def format_endpoint(host: str, port: int) -> str:
 
 
 def connectable_endpoint(endpoint: str) -> str:
-    """Return the endpoint with a wildcard host replaced by the loopback address."""
+    """Return an endpoint that a local client can connect to: a wildcard host such as 0.0.0.0 becomes the loopback
+    address.
+    """
     host, port = parse_endpoint(endpoint) or ("", 0)
     return format_endpoint(ANY_HOST.get(host, host), port)
 
 
 def list_clusters(root: Path) -> list[str]:
-    """Return the sorted names of the clusters that have entries under a runtime directory."""
+    """Return the sorted names of the clusters that have registered nodes in a runtime directory."""
     try:
         names = sorted(os.listdir(root))
     except OSError:
@@ -138,7 +144,7 @@ def list_clusters(root: Path) -> list[str]:
 
 
 class Directory:
-    """The entries of one cluster in one runtime directory.
+    """The registration files (entries) of one cluster's nodes in one runtime directory.
 
     Args:
         root: The runtime directory.
@@ -153,7 +159,7 @@ class Directory:
         self._cache: dict[Path, tuple[tuple[int, ...], NodeEntry | None]] = {}
 
     def announce(self, entry: NodeEntry) -> None:
-        """Write or update a node's entry.
+        """Write or update the file that registers a node in this directory.
 
         Raises:
             RuntimeDirInvalid: The entry cannot be written.
@@ -166,7 +172,10 @@ class Directory:
             raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {RUNTIME_DIR_HINT}") from error
 
     def has(self, entry: NodeEntry) -> bool:
-        """Return whether the node's entry file exists. The system cleans temporary directories from time to time."""
+        """Return whether the node's registration file still exists.
+
+        The system may delete files in temporary directories.
+        """
         return os.path.lexists(self._file(entry.node))
 
     def entries(self) -> list[NodeEntry]:
@@ -190,7 +199,9 @@ class Directory:
         return [file for file in _entry_files(self.path) if _read(file) is None and file.exists()]
 
     def remove_stale(self, entry: NodeEntry) -> None:
-        """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
+        """Remove the registration file of a node that has stopped, unless the node has restarted and rewritten the
+        file.
+        """
         file = self._file(entry.node)
         current = _read(file)
         if current is not None and current.boot == entry.boot:
@@ -204,12 +215,15 @@ class Directory:
 
 
 def _is_own(folder: str) -> bool:
-    """Return whether this user owns the directory. After `sudo` or `su`, a variable may name another user's."""
+    """Return whether the current user owns the directory.
+
+    After `sudo` or `su`, an environment variable such as `XDG_RUNTIME_DIR` may still name another user's directory.
+    """
     return os.path.isdir(folder) and (sys.platform == "win32" or os.stat(folder).st_uid == os.geteuid())
 
 
 def _temp_dirs() -> list[Path]:
-    """Return the temporary directory of this process, and that of processes without `TMPDIR`."""
+    """Return this process's temporary directory, and the directory that processes without `TMPDIR` use."""
     import tempfile  # imported late: not needed if the runtime directory is configured
 
     try:
@@ -248,7 +262,9 @@ def refuse_shared(path: Path) -> None:
             )
         if path_stat.st_mode & 0o077:
             mode = stat.S_IMODE(path_stat.st_mode)
-            raise RuntimeDirInvalid(f"the runtime directory {path} is open to others (mode {mode:o}): chmod 700 {path}")
+            raise RuntimeDirInvalid(
+                f"the runtime directory {path} is open to other users (mode {mode:o}): run chmod 700 {path}"
+            )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {RUNTIME_DIR_HINT}")
 

@@ -1,4 +1,6 @@
-"""Local discovery: keep a cluster's node entries and the user's key the same in all runtime directories.
+"""Discovery of nodes on this host, through registration files (entries) in several runtime directories.
+
+This module keeps the entries and the user's secret key the same in all of those directories.
 
 There are several directories, because a user's processes do not all know the same ones (see `directory.runtime_dirs`).
 A directory can disappear at logout or when temporary files are cleaned. Running nodes then restore it, starting with
@@ -21,7 +23,7 @@ LOCK_FILE = ".starting"
 
 
 class LocalDiscovery:
-    """The runtime directories of one cluster, used together.
+    """Access to all runtime directories in which the nodes of one cluster register themselves on this host.
 
     Args:
         runtime_dir: The only directory to use, or None for the user's default directories.
@@ -42,8 +44,8 @@ class LocalDiscovery:
     def own_secret(self) -> Secret:
         """Return this user's secret on this host, and store it in every directory that lacks one.
 
-        Processes that did not see each other may have created different keys. All of them are then returned, starting
-        with one that an announced node listens with.
+        Processes that used different directories may have generated different secrets. The result then contains all of
+        these secrets, and a secret that a registered node uses comes first.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
@@ -57,7 +59,7 @@ class LocalDiscovery:
         return self._secret
 
     def announce(self, entry: NodeEntry) -> None:
-        """Write this node's entry to every directory.
+        """Register this node by writing its entry file to every runtime directory.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
@@ -94,7 +96,7 @@ class LocalDiscovery:
             raise RuntimeDirInvalid(f"can't write {directories[-1] / LOCK_FILE}: {error.strerror}") from error
 
     def withdraw(self) -> None:
-        """Remove this node's entry, if any. Errors are ignored, because other nodes remove stale entries."""
+        """Remove this node's registration files. Errors are ignored, because other nodes also remove outdated files."""
         if self._announced is not None:
             with contextlib.suppress(RuntimeDirInvalid):
                 self.remove_stale(self._announced)
@@ -114,12 +116,12 @@ class LocalDiscovery:
         return [file for path in self.paths for file in self._directory(path).unreadable()]
 
     def remove_stale(self, entry: NodeEntry) -> None:
-        """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
+        """Remove the registration files of a stopped node, unless the node has restarted and rewritten them."""
         for path in self.paths:
             self._directory(path).remove_stale(entry)
 
     def list_clusters(self) -> list[str]:
-        """Return the sorted names of all of this user's clusters that have entries."""
+        """Return the sorted names of all clusters in which this user has registered nodes on this host."""
         return sorted({name for path in self.paths for name in list_clusters(path)})
 
     def _directory(self, path: Path) -> Directory:

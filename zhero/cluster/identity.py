@@ -41,14 +41,20 @@ from .text_files import decode_text
 
 SECRET_PREFIX, PUBLIC_PREFIX = "zhero-node-", "zhero-public-"
 PREFIX_BYTES = 10
-"""Number of node id bytes that identify the key. With 80 bits, finding another matching key is infeasible."""
+"""The number of bytes at the start of a node id that are a hash of the node's public key.
+
+With 80 bits, an attacker cannot find another key that has the same hash.
+"""
 ALLOW_MAX_COUNT = 200
 _ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Identity:
-    """A node's key pair and all allowed public keys, in Z85 for libzmq. The `repr` omits the secret key."""
+    """A node's key pair and the public keys of all allowed peers, in libzmq's Z85 text encoding.
+
+    The `repr` omits the secret key.
+    """
 
     secret: bytes
     public: bytes
@@ -59,7 +65,7 @@ class Identity:
 
     @property
     def prefix(self) -> bytes:
-        """The prefix of the node ids that belong to this key."""
+        """The hash of this public key, with which the id of every node that uses the key must start."""
         return prefix_of(self.public)
 
     def keyring(self) -> Keyring:
@@ -75,7 +81,7 @@ class Identity:
 
 
 def prefix_of(public: bytes) -> bytes:
-    """Return the prefix of the node ids that belong to a public key."""
+    """Return the hash of a public key, with which the id of every node that uses the key must start."""
     return hashlib.blake2b(b"zhero 1 node " + public, digest_size=PREFIX_BYTES).digest()
 
 
@@ -129,10 +135,13 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
     allowed = list(dict.fromkeys(allowed))
     own = zmq.curve_public(secret)
     if not 1 <= len(allowed) <= ALLOW_MAX_COUNT:
-        raise ConfigError(f"allow: got {len(allowed)} public keys, but 1 to {ALLOW_MAX_COUNT} are required")
+        raise ConfigError(
+            f"the setting `allow` has {len(allowed)} public keys, but it must have 1 to {ALLOW_MAX_COUNT}"
+        )
     if own not in allowed:
         raise ConfigError(
-            f"allow: the public key of key_file {key_file} is missing: add {public_text(own)} on all nodes"
+            f"allow: the public key of key_file {key_file} is missing from the list: add {public_text(own)} to "
+            "`allow` on all nodes"
         )
     return Identity(secret, own, tuple(allowed))
 
@@ -148,12 +157,14 @@ def _read_lines(file: Path, setting: str, *, private: bool) -> list[str]:
         raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
     if sys.platform != "win32" and mode & (0o077 if private else 0o022):
         access = "read" if private and not mode & 0o022 else "written"
-        raise ConfigError(f"{setting} {file} can be {access} by others (mode {stat.S_IMODE(mode):o}): chmod 600 it")
+        raise ConfigError(
+            f"{setting} {file} can be {access} by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
+        )
     return [line for line in lines if line and not line.startswith("#")]
 
 
 def _parse_key(text: str, prefix: str) -> bytes | None:
-    """Return the Z85 key in a text with the given prefix, or None if the text is not such a key."""
+    """Parse a key that is written as `prefix` followed by base64. Return it in Z85, or None if it is invalid."""
     if not text.startswith(prefix):
         return None
     try:

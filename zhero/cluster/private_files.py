@@ -1,4 +1,4 @@
-"""Create, atomically replace and lock small files that only their owner can access."""
+"""Create, atomically replace and lock small files that only the current user can access."""
 
 from __future__ import annotations
 

@@ -32,14 +32,14 @@ RELEASE_LINKS = ("current", "live", "latest")
 VENV_NAMES = ("venv", ".venv", "env", ".env", "virtualenv")
 """Common names of a virtual environment inside a project."""
 RELEASES_MAX_COUNT = 100
-"""Limit on the releases that are examined. The newest ones are used."""
+"""The maximum number of release directories that are examined. If there are more, the newest are used."""
 TITLE_MAX_LENGTH = 60
-"""Number of characters of the project name that are kept in the cluster name."""
+"""The maximum number of characters of the project's name that appear in the default cluster name."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeploymentPaths:
-    """The location of a project across its releases.
+    """The paths of a project that is deployed with one directory for each release.
 
     Attributes:
         path: The path that identifies the project, whichever release is running.
@@ -137,7 +137,10 @@ def _find_project_root(start: Path) -> Path | None:
 
 
 def deployment_of(folder: Path) -> DeploymentPaths:
-    """Return the deployment of the project in `folder`. Outside a release layout, it is the folder itself."""
+    """Return the deployment paths of the project in `folder`.
+
+    If `folder` is not inside a release directory, such as `releases/17`, all the paths are `folder` itself.
+    """
     for release in (folder, *folder.parents):
         match = _deployment_of_release(release)
         if match is not None:
@@ -149,7 +152,11 @@ def deployment_of(folder: Path) -> DeploymentPaths:
 
 
 def _deployment_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
-    """Return the deployment path, the root and all releases if the directory is a release, and otherwise None."""
+    """Check whether a directory is one release of a deployed project, such as `releases/17`.
+
+    If so, return the path that identifies the project, the directory that outlives the releases, and all release
+    directories. Otherwise return None.
+    """
     parent = release.parent
     if not _is_numbered(release.name):
         return None
@@ -164,7 +171,7 @@ def _deployment_of_release(release: Path) -> tuple[Path, Path, list[Path]] | Non
 
 
 def _is_numbered(name: str) -> bool:
-    """Return whether the name has a digit, as release names do: a number, date, version or commit hash."""
+    """Return whether a directory name has a digit, as release names do (a number, version, date or commit hash)."""
     return any(character.isdigit() for character in name)
 
 
@@ -192,7 +199,7 @@ def _list_releases(parent: Path, prefix: str) -> list[Path]:
 
 
 def _is_program_identifiable() -> bool:
-    """Return whether the program has a main file or is interactive. Neither is true of `python -c` or a pipe."""
+    """Return whether the program has a main file or is interactive. Return False for `python -c` and for piped code."""
     main = sys.modules.get("__main__")
     return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 

@@ -46,12 +46,15 @@ ROOT_BYTES = 32
 PASSPHRASE_MIN_LENGTH = 12
 SECRET_MAX_LENGTH = 1_000
 SECRETS_MAX_COUNT = 4
-"""Limit on simultaneous secrets. A rotation needs two."""
+"""The maximum number of secrets that can be configured at the same time. Changing to a new secret needs two."""
 FILE_MAX_BYTES = 16 * 1024
 KEY_FILE = ".secret"
-"""The user's key file in the runtime directory. It cannot clash with a cluster name, which never starts with a dot."""
+"""The name of the file in the runtime directory that holds the user's secret.
+
+The name cannot conflict with a cluster's folder, because a cluster name never starts with a dot.
+"""
 TOUCH_AFTER_S = 3600.0
-"""Age at which a key file's timestamp is refreshed, so that the cleanup of old temporary files spares it."""
+"""The age at which a node updates the key file's timestamp, so that the system does not delete the file as old."""
 DOMAIN = "zhero"
 
 _SCRYPT_COST, _SCRYPT_BLOCK = 2**15, 8
@@ -60,7 +63,7 @@ _SCRYPT_MAX_BYTES = 64 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Secret:
-    """One or more shared secrets, the current one first. The `repr` hides them."""
+    """The cluster's shared secrets, of which the first is the current secret. The `repr` hides them."""
 
     texts: tuple[str, ...]
 
@@ -70,7 +73,7 @@ class Secret:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keys:
-    """The keys derived from one secret, in Z85 for libzmq."""
+    """The encryption keys that are derived from one secret, in libzmq's Z85 text encoding."""
 
     mark: str
     server_public: bytes
@@ -81,7 +84,10 @@ class Keys:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keyring:
-    """The keys of a node or client, the current ones first. An empty keyring (`PLAIN`) means no encryption.
+    """All encryption keys of a node or client, with the current keys first.
+
+    Each set of keys has a *mark*: a public identifier that does not reveal the keys. An empty keyring (`PLAIN`) means
+    no encryption.
 
     Attributes:
         is_per_node: Whether each key belongs to one node (see `identity.py`). A key's mark is then the prefix of that
@@ -93,27 +99,35 @@ class Keyring:
 
     @property
     def mark(self) -> str:
-        """The mark of the keys that this process listens with, or "" without encryption."""
+        """The public identifier (mark) of the keys that this process listens with, or "" without encryption."""
         return self.keys[0].mark if self.keys else ""
 
     @property
     def marks(self) -> tuple[str, ...]:
-        """The marks of all keys that this process can connect with."""
+        """The public identifiers (marks) of all keys that this process can connect with."""
         return tuple(keys.mark for keys in self.keys) or ("",)
 
     @property
     def allowed(self) -> dict[bytes, str]:
-        """A map from each accepted raw public key to its mark with per-node keys, and otherwise to ""."""
+        """The public keys from which this process accepts connections, as a dict with the raw keys as its keys.
+
+        If each node has its own key, the value is the key's public identifier (mark). With a shared secret, the value
+        is "".
+        """
         if self.is_per_node:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
         return {z85.decode(keys.client_public): "" for keys in self.keys}
 
     def mark_of(self, node: NodeId, claimed_mark: str) -> str:
-        """Return the mark of the keys that a node listens with: from its id with per-node keys, else as claimed."""
+        """Return the public identifier (mark) of the keys that a node listens with.
+
+        If each node has its own key, the mark is taken from the node's id. With a shared secret, `claimed_mark` is
+        trusted.
+        """
         return node.hex()[: len(self.mark)] if self.is_per_node else claimed_mark
 
     def is_authorized(self, node: NodeId, mark: str) -> bool:
-        """Return whether a connection that authenticated with the key `mark` may send as this node."""
+        """Return whether a peer that authenticated with the key identified by `mark` may send messages as `node`."""
         return not self.is_per_node or (bool(mark) and node.hex().startswith(mark))
 
     def configure_server(self, socket: zmq.Socket[bytes]) -> None:
@@ -126,7 +140,9 @@ class Keyring:
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # reject all peers if no ZAP handler is running
 
     def configure_client(self, socket: zmq.Socket[bytes], mark: str) -> None:
-        """Make the socket's future connections use the keys with this mark, or the current keys if it is unknown."""
+        """Make the socket's future connections use the keys identified by `mark`, or the current keys if `mark` is
+        unknown.
+        """
         if not self.keys:
             return
         keys = next((candidate for candidate in self.keys if candidate.mark == mark), self.keys[0])
@@ -162,7 +178,10 @@ def generate() -> str:
 
 
 def unmet_requirement(text: str) -> str | None:
-    """Return None for a valid secret, or else a phrase that completes "must be ...". It never quotes the secret."""
+    """Validate a secret. Return None if it is valid, or else a description of a valid secret for an error message.
+
+    The description follows the words "must be", and never quotes the secret.
+    """
     if text.startswith(PREFIX):
         return None if _parse_generated(text) is not None else "a complete key: this one was truncated or altered"
     if len(text) < PASSPHRASE_MIN_LENGTH:
@@ -174,7 +193,10 @@ def unmet_requirement(text: str) -> str | None:
 
 @lru_cache(maxsize=16)
 def keys_of(text: str, cluster: str) -> Keys:
-    """Derive the keys from a secret. A passphrase costs 0.1 s and 32 MiB, so results are cached."""
+    """Derive the encryption keys from a secret.
+
+    Results are cached, because a passphrase takes 0.1 s and 32 MiB to hash.
+    """
     root = _parse_generated(text)
     if root is None:
         # scrypt makes it slow to try passphrases on recorded traffic, and the salt ties each try to one cluster.
@@ -198,7 +220,7 @@ def _derive(root: bytes, label: str, size: int) -> bytes:
 
 
 def _parse_generated(text: str) -> bytes | None:
-    """Return the root bytes of a generated secret, or None if the text is not one."""
+    """Return the random bytes in a secret that `zhero keygen` generated, or None if the text is not such a secret."""
     if not text.startswith(PREFIX):
         return None
     try:
@@ -226,7 +248,9 @@ def read_secret_file(path: Path) -> Secret:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"secret_file {path} can't be read: {reason}") from None
     if sys.platform != "win32" and mode & 0o022:
-        raise ConfigError(f"secret_file {path} can be written by others (mode {stat.S_IMODE(mode):o}): chmod 600 it")
+        raise ConfigError(
+            f"secret_file {path} can be written by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
+        )
     texts = [line for line in lines if line and not line.startswith("#")]
     if not 1 <= len(texts) <= SECRETS_MAX_COUNT or len(data) > FILE_MAX_BYTES:
         raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one per line")
@@ -257,13 +281,14 @@ def permissions_warning(file: Path) -> str:
         return ""
     if sys.platform == "win32" or not mode & 0o077:
         return ""
-    return f"secret_file {file} can be read by others (mode {stat.S_IMODE(mode):o})"
+    return f"secret_file {file} can be read by other users (mode {stat.S_IMODE(mode):o})"
 
 
 def own_secret(*roots: Path) -> Secret:
     """Return this user's secret on this host, generating it if needed, and store it in each directory that lacks it.
 
-    If the directories have different keys, return all of them and replace none, because nodes may be using them.
+    If the directories hold different secrets, return all of these secrets. No secret is replaced, because a running
+    node may be using it.
 
     Raises:
         RuntimeDirInvalid: A key file cannot be created or read, or is not private.
@@ -285,7 +310,9 @@ def own_secret(*roots: Path) -> Secret:
 
 
 def refresh_key_file(root: Path, secret: Secret) -> None:
-    """Recreate or touch a running node's key file, which the user's other processes need in order to join.
+    """Restore the key file of a running node if it is missing, or update its timestamp if it is old.
+
+    The user's other processes need this file in order to join the cluster.
 
     Raises:
         RuntimeDirInvalid: The file has a different key or cannot be restored.

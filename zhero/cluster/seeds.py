@@ -23,26 +23,29 @@ from .discovery import LocalDiscovery
 INITIAL_REFRESH_DELAYS_S = (0.5, 1.0, 2.0)
 REFRESH_INTERVAL_S = 5.0
 UNRESOLVED_WARN_S = 30.0
-"""A service name often resolves only after its first node is ready, so a new name gets this long before a warning."""
+"""How long a node waits after startup before it warns that a host name in `join` cannot be resolved.
+
+The name of a service often resolves only after its first node is ready.
+"""
 SEEDS_MAX_COUNT = 1_000
 PROBE_BATCH_COUNT = 8
-"""Number of entries that are probed concurrently.
+"""The number of registered local nodes that are tested at the same time for whether they are still running.
 
-If a batch has a live node, the remaining entries wait for the next refresh. Probing is only cleanup, and when many
-nodes start together each would otherwise probe all the others.
+If a batch contains a live node, the remaining nodes are not tested before the next refresh. The test serves only to
+remove outdated registration files. Without this rule, many nodes that start together would each test all the others.
 """
 OLDEST_COUNT, RANDOM_COUNT = 4, 4
-"""Numbers of the oldest and of random local nodes to use as seeds.
+"""How many of the oldest local nodes, and how many randomly chosen local nodes, receive this node's join requests.
 
-A connection costs milliseconds of CPU, and one node that accepts the join is enough. The random ones help if the oldest
-are stuck or run another version.
+A few nodes are enough, because each connection costs milliseconds of CPU time and only one node must accept the
+request. The random nodes help if the oldest nodes are stuck or run another version.
 """
 PROBE_CACHE_S = 30.0
-"""Time during which an entry that did not refuse a probe is not probed again."""
+"""How long a registered local node that appeared to be running is not tested again."""
 
 
 class Seeds:
-    """The seeds of one node.
+    """The list of seeds of one node: the endpoints to which the node sends its requests to join the cluster.
 
     Args:
         join: The configured endpoints, which may have host names. If empty, the runtime directory is used.
@@ -129,7 +132,10 @@ class Seeds:
         return (entry.boot, entry.node) < (self._boot, self._node)
 
     def _choose(self, entries: Iterable[NodeEntry], known: Collection[tuple[NodeId, int]]) -> list[NodeEntry]:
-        """Choose a few random entries and the oldest ones. All nodes choose the oldest, so they form one cluster."""
+        """Choose the local nodes to send join requests to: the oldest few, and a few at random.
+
+        Because every node chooses the oldest nodes, all nodes end up in one cluster.
+        """
         candidates = sorted(
             (entry for entry in entries if (entry.node, entry.boot) not in known),
             key=lambda entry: (entry.boot, entry.node),

@@ -22,7 +22,8 @@ def decode_text(data: bytes) -> str:
     """Decode a file's contents and normalize its line endings.
 
     Raises:
-        ValueError: The file has another encoding, such as Windows-1252. The message does not quote the contents.
+        ValueError: The file has another encoding, such as Windows-1252. The message does not quote the file's contents,
+            which may be secret.
     """
     encoding = next((name for mark, name in BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     try:
