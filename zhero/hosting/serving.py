@@ -90,7 +90,9 @@ async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | tim
         await node.__aenter__()
     stopped = asyncio.ensure_future(node.wait_stopped())
     if await _signal_came_first(signals.wait(1), stopped):
-        _log.info("· draining: waiting for running jobs; signal again to stop immediately")
+        _log.info(
+            "· draining: waiting for running jobs to finish; signal again (Ctrl-C or SIGTERM) to stop immediately"
+        )
         draining = asyncio.ensure_future(node.aclose(drain_timeout))
         if await _signal_came_first(signals.wait(2), draining):
             await node.aclose(0)
@@ -103,12 +105,13 @@ async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | tim
 def _require_main_thread() -> None:
     if threading.current_thread() is not threading.main_thread():
         raise NodeError(
-            "only the main thread receives signals: run the node there, or use node.start() and node.stop()"
+            "only the main thread receives signals: run the node in the main thread, or use node.start() and "
+            "node.stop()"
         )
 
 
 async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: asyncio.Future[Any]) -> bool:
-    """Wait until `signalled` or `stopped` completes, and return whether `signalled` did."""
+    """Wait until a stop signal arrives (`signalled`) or the node stops (`stopped`). Return True for a signal."""
     waiting = asyncio.ensure_future(signalled)
     try:
         await asyncio.wait([waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
@@ -166,7 +169,7 @@ class _SignalCounter:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return uvloop's faster event loop factory, or None if uvloop is not installed."""
+    """Return the function that creates a uvloop event loop, which is faster, or None if uvloop is not installed."""
     try:
         import uvloop
     except ImportError:

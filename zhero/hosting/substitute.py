@@ -25,7 +25,7 @@ FORWARDED_METHODS = (
     "time_of_day_ms",
     "_running",
 )
-"""The methods that are forwarded to the test node. All other operations of a running node are built on them."""
+"""The methods of `Node` that are forwarded to the test node. All other operations of a running node call these."""
 
 
 @contextmanager
@@ -88,4 +88,4 @@ _LIFECYCLE_STUBS: dict[str, Callable[[Node], Any]] = {
     "start": lambda node: None,
     "stop": lambda node: 0,
 }
-"""Replacements for the methods that start and stop a node. They do nothing."""
+"""Replacements that do nothing, for the methods of `Node` that start and stop a node."""

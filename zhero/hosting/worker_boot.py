@@ -3,7 +3,8 @@
 WSGI has no startup event, and some servers load the application in a master process that forks the workers and serves
 nothing itself (`gunicorn --preload`, uWSGI without `lazy-apps`). A node must start in each worker, never in the master.
 
-Every caller also starts its node at the first request, so a server that this module does not know still works.
+The Flask and Django integrations also start their node at the first request, so they still work with a server that this
+module does not recognize.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ LOADERS = (
     "granian._internal.load_target",
     "uvicorn.config.load",
 )
-"""Functions in which a worker process loads the application."""
+"""The functions in which the worker processes of known web servers load the application."""
 POLL_S = 0.02
 
 
@@ -49,7 +50,7 @@ def defer_to_workers(start: Callable[[], None]) -> bool:
 def after_loading(start: Callable[[], None]) -> None:
     """Call `start` in each worker once the server has loaded the application. Do nothing outside a server.
 
-    This is for callers in the middle of the application's setup: no job may run before the rest of it is done.
+    Use this function while the application is still being set up, because no job may run before the setup is complete.
     """
     if defer_to_workers(start):
         return
@@ -95,7 +96,7 @@ def _stack() -> list[FrameType]:
 
 
 def _loader_frame() -> FrameType | None:
-    """Return the frame in which a server is loading the application for this process, or None."""
+    """Return the stack frame of the web server's function that is currently loading the application, or None."""
     stack = _stack()
     uwsgi = _uwsgi()
     if uwsgi is not None:
