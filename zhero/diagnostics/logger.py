@@ -11,14 +11,14 @@ import logging
 
 
 def printable(text: str) -> str:
-    """Return the text as one line, with escapes for every character that a terminal would act on."""
+    """Return the text as one line in which line breaks and all other control characters are escaped."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape", "surrogatepass").decode() for c in text)
 
 
 def indented(text: str) -> str:
-    """Return the lines of the text, printable and indented so that none looks like a new log record."""
+    """Indent each line of the text and escape its control characters, so that no line looks like a new log record."""
     return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
 
 
@@ -30,11 +30,14 @@ class ZheroLogger(logging.Logger):
         self.parent = self._registered = logging.getLogger(name)
 
     def isEnabledFor(self, level: int) -> bool:
-        """Return whether the level is enabled. Not cached, because `logging` clears only registered loggers' caches."""
+        """Return whether the log level is enabled.
+
+        The result is not cached, because `logging` clears only the caches of registered loggers when a level changes.
+        """
         return self.manager.disable < level >= self._registered.getEffectiveLevel()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Apply the filters of the registered logger."""
+        """Apply the filters that the application has added to `logging.getLogger("zhero")`."""
         return self._registered.filter(record)
 
     def log_task_message(self, level: int, message: object, colour: str = "") -> None:
