@@ -46,7 +46,10 @@ class NodeError(ZheroError):
 
 
 class NotBound(NodeError):
-    """A task cannot choose a node, because no node is running in this process or several are. See `Task.on`."""
+    """A task cannot tell through which node to enqueue, because this process runs no node or several nodes.
+
+    Start a node, or choose one with `Task.on`.
+    """
 
 
 class NotRunning(NodeError):
@@ -78,7 +81,10 @@ class ClusterError(ZheroError):
 
 
 class NotReached(ClusterError):
-    """No node replied: none is running, none is at the given address, or the job is moving to another node."""
+    """No node replied to a request.
+
+    Either no node is running, no node listens at the given address, or the requested job is moving to another node.
+    """
 
 
 class AlreadyQueued(ClusterError):
@@ -114,7 +120,9 @@ class NotAccepted(ClusterError):
 
 
 class NoMajority(ClusterError):
-    """The node uses `partition="majority"` and reaches too few members to accept jobs. Nothing was enqueued.
+    """The node refused a job because it can reach too few members of the cluster. Nothing was enqueued.
+
+    Only a node with `partition="majority"` raises this error.
 
     The message says how many members the node reaches and how many it needs. The node resumes automatically when it
     reaches enough members again.
@@ -157,7 +165,7 @@ class JobLost(JobFailed):
     """The job's outcome is unknown, and it will not run again.
 
     This happens when a node dies while it may be running a job with `delivery="at_most_once"`, or when a node is lost
-    before it finishes its share of a broadcast job (`scope="all"`).
+    before it has finished running a broadcast job (`scope="all"`), which every node must run.
     """
 
 
@@ -204,7 +212,9 @@ class Snooze(Signal):
 
 
 class TooMany(Snooze):
-    """A signal to snooze the job and pause its limits across the cluster, as after "429 Too Many Requests".
+    """A signal that an external service is overloaded, as after the HTTP status "429 Too Many Requests".
+
+    The job runs again after a delay, and its rate limits or concurrency limits are paused in the whole cluster.
 
     No job that shares a paused limit starts until the delay has passed. If the job has rate limits, only those are
     paused; otherwise all of its limits are. For a job without limits, this signal is equivalent to `Snooze`. The

@@ -52,13 +52,19 @@ MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 POLL_S = 0.5
 """The interval at which the events route polls a job."""
 RESULT_TIMEOUT_S = 5.0
-"""How long to wait for the outcome of a job that has already finished."""
+"""The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
 INSTALL_FOLDERS = {"site-packages", "dist-packages"}
-"""Folders of installed packages, which are not project code even if the virtual environment is inside the project."""
+"""The names of folders that hold installed packages.
+
+Their contents are not the project's own code, even if the virtual environment is inside the project.
+"""
 _ROUTE_EXIT_STACK = "fastapi_function_astack"
-"""FastAPI's private scope key for the exit stack of `Depends(scope="function")`. Declaring that scope instead would
-make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`."""
+"""The private key under which FastAPI stores a route's exit stack in the ASGI scope.
+
+FastAPI closes this stack after the route returns, for `Depends(scope="function")`. This module uses the key directly,
+because declaring that scope would make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`.
+"""
 
 
 def lifespan(
@@ -102,14 +108,17 @@ def _node(connection: HTTPConnection) -> nodes.Node:
 
 
 Node = Annotated[nodes.Node, Depends(_node)]
-"""A dependency that gives a route the node of its worker: `async def report(node: zhero.fastapi.Node)`."""
+"""A FastAPI dependency that gives a route the node of the current process.
+
+Example: `async def report(node: zhero.fastapi.Node)`.
+"""
 
 
 # --- background tasks ---------------------------------------------------------------------------------------------
 
 
 class _BackgroundJobs:
-    """Collects jobs and enqueues them after the route returns, before the response is sent."""
+    """The background jobs of one request. They are enqueued after the route returns and before the response is sent."""
 
     def __init__(self, connection: HTTPConnection) -> None:
         self._node = _node(connection)
@@ -123,10 +132,10 @@ class _BackgroundJobs:
             stack.push_async_exit(earlier)
 
     async def __call__(self) -> None:
-        """Support `Response(background=...)`. The jobs are enqueued with or without this call."""
+        """Do nothing. This method exists only so that the object can be passed as `Response(background=...)`."""
 
     def add_task(self, func: Callable[..., Any] | Task, *args: Any, **kwargs: Any) -> None:
-        """Run a function or a task in the background. The job survives this worker.
+        """Run a function or a task in the background, as a job that is not lost if this server process exits.
 
         Raises:
             TaskInvalid: the function cannot be a task.
@@ -143,7 +152,7 @@ class _BackgroundJobs:
             job.enqueue_soon()
 
     def take_jobs(self) -> list[PreparedJob]:
-        """Stop collecting, and return the jobs collected so far."""
+        """Return the jobs that have been added so far. Jobs that are added after this call are enqueued immediately."""
         jobs, self._jobs, self._is_collecting = self._jobs, [], False
         return jobs
 
@@ -162,7 +171,7 @@ class _BackgroundJobs:
 async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJobs]:
     background = _BackgroundJobs(connection)
     yield background
-    # Jobs remain only with a version of FastAPI that has no exit stack for the route.
+    # Jobs are left here only if this version of FastAPI has no exit stack for the route.
     for job in background.take_jobs():
         job.enqueue_soon()
 
@@ -187,10 +196,14 @@ def _function_to_task(function: Callable[..., Any]) -> Task:
     if "<" in name:
         raise ParamsInvalid(f"{name} cannot be imported by other processes: pass a module-level function")
     if not isinstance(function, FunctionType) or not _is_project_module(name.partition(":")[0]):
-        raise ParamsInvalid(f"{name} is not a function of this application's modules: wrap it in one that is")
+        raise ParamsInvalid(
+            f"{name} is not a function of this application's modules: define a function there that calls it, and pass "
+            "that function"
+        )
     if _resolve(function) is not function:  # Workers find it by name, and would skip a wrapper.
         raise ParamsInvalid(
-            f"{name} names a different object than the function given: apply decorators with @ where it is defined"
+            f"{name} names a different object than the function that was passed, so workers would run the wrong code: "
+            "apply decorators with @ where the function is defined"
         )
     function_task: Task = task(name=name)(function)
     return function_task
@@ -219,7 +232,7 @@ def _runner_task_for(target: Task) -> Task:
 
 
 def _import_task(name: str) -> Task:
-    """Import the function that a job names, and return it as a task.
+    """Import a function by its name ("module:qualified_name"), and return the function wrapped in a task.
 
     Raises:
         ParamsInvalid: `add_task` would not have accepted this function.
@@ -227,7 +240,7 @@ def _import_task(name: str) -> Task:
     module, _, path = name.partition(":")
     function = attrgetter(path)(import_module(module)) if _is_project_module(module) else None
     if function is None or function_name(function) != name:
-        raise ParamsInvalid(f"{name} is not a function of this application's modules")
+        raise ParamsInvalid(f"{name} is not a function of this application's modules, so a job may not run it")
     return _function_to_task(function)
 
 

@@ -1,7 +1,8 @@
 """Background tasks in a Flask application: `Zhero(app, tasks=[...])`.
 
 Each worker of the server runs one node, which starts once the worker has loaded the application. Every job runs in an
-application context. `flask` commands other than `run` start no node and send their calls to the running ones.
+application context. A `flask` command other than `flask run` starts no node; it acts as a client of the nodes that are
+already running.
 """
 
 from __future__ import annotations
@@ -104,7 +105,10 @@ class Zhero:
 
 
 class _FlaskNode(Node):
-    """A node that acts as a client in a `flask` command, unless the command starts it."""
+    """The node of a Flask application.
+
+    Inside a `flask` command, this object acts as a client of the running nodes, unless the command starts it.
+    """
 
     def __init__(self, tasks: Any, **options: Any) -> None:
         super().__init__(tasks, **options)

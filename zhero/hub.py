@@ -1,7 +1,7 @@
 """The operations that nodes and clients share: enqueueing, waiting for results, and inspecting the cluster.
 
-`Hub` turns each operation into a call and each reply into a view. `Node` and `Client` inherit from it and add only the
-transport (`Channel`), so their APIs cannot diverge.
+`Hub` sends each operation to the cluster as a request, and converts the reply to a public object such as `JobView`.
+`Node` and `Client` inherit from it and add only the transport (`Channel`), so their APIs cannot diverge.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 PAGE_COUNT = 1_000
-"""The page size that is used when `after` is given without `limit`."""
+"""The number of jobs on one page of a job list, if the caller passes the cursor `after` but no `limit`."""
 VIEWS_PER_ITERATION = 500
-"""The number of job views that are built before yielding to the event loop."""
+"""The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
 
 
 def _make_sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
@@ -147,7 +147,7 @@ class Hub(ScheduleApi):
         return await self._enqueue(task, batch, self._default_options(task))
 
     def _default_options(self, task: str | Task) -> JobOptions:
-        """Return the job options of a task object, or the defaults of the local task that has the given name."""
+        """Return the job options for a task object. For a task name, return the defaults of this process's task."""
         if isinstance(task, Task):
             return internals(task).job_options
         local_task = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -156,14 +156,17 @@ class Hub(ScheduleApi):
     async def _enqueue(
         self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
     ) -> list[Job[Any]]:
-        """Enqueue a batch. If the task is available locally, check and convert the arguments first."""
+        """Enqueue one job for each dict of arguments in `batch`.
+
+        If this process has the task's definition, check and convert the arguments first.
+        """
         if not isinstance(task, str | Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
         local_task, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
         kinds = {*map(type, batch)}  # a user may pass anything
         if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
             wrong = next(params for params in batch if not isinstance(params, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(wrong).__name__}")
+            raise ParamsInvalid(f"task {name}: `params` must be a dict, not a {type(wrong).__name__}")
         if local_task is None:
             return await enqueue_all(self, name, batch, options)
         batch = internals(local_task).plain_batch(batch)
@@ -213,8 +216,8 @@ class Hub(ScheduleApi):
             after: The `more` cursor of the previous page.
 
         Returns:
-            The jobs by id. The attribute `total` counts all matches, `more` is the cursor for the next page, and
-            `silent` names the members that did not reply.
+            A dict from job id to `JobView`. Its attribute `total` counts all matching jobs, `more` is the cursor for
+            the next page, and `silent` names the members that did not reply.
 
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
@@ -235,7 +238,7 @@ class Hub(ScheduleApi):
             after: The `more` cursor of the previous page.
 
         Returns:
-            The jobs by id, with the attributes `total`, `more` and `silent`, as for `all_jobs`.
+            A dict from job id to `JobView`, with the attributes `total`, `more` and `silent`, as for `all_jobs`.
 
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
@@ -304,7 +307,7 @@ class Hub(ScheduleApi):
         return await self._with_job_id(job_id, lambda job: self._request_action(CancelJob(job)))
 
     async def retry(self, job_id: str) -> bool:
-        """Run a dead letter again, with its full number of retries.
+        """Run a permanently failed job (a dead letter) again, with its full number of retries.
 
         Args:
             job_id: The id of the job.
@@ -318,7 +321,7 @@ class Hub(ScheduleApi):
         return await self._with_job_id(job_id, lambda job: self._request_action(RetryDeadLetter(job)))
 
     async def discard(self, job_id: str) -> bool:
-        """Delete a dead letter.
+        """Delete a permanently failed job (a dead letter).
 
         Args:
             job_id: The id of the job.
@@ -372,8 +375,9 @@ class Hub(ScheduleApi):
     ) -> list[str]:
         """Stop starting the jobs of a task in the whole cluster. New jobs are still accepted, and wait.
 
-        Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due during
-        the pause are skipped. The pause also applies to nodes that join later. Repeating a pause changes its end time.
+        Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due while
+        the task is paused are skipped. Nodes that join later also respect the pause. Calling `pause` again for the same
+        jobs changes the end time.
 
         Args:
             name: A task or its name.
@@ -395,14 +399,14 @@ class Hub(ScheduleApi):
         return await self.pause_typed(name, where or {}, for_ms=for_ms) or []
 
     async def resume(self, name: str | Task, where: Mapping[str, Any] | None = None) -> bool:
-        """End a pause, so that the waiting jobs can start.
+        """Undo a call of `pause`, so that the waiting jobs of the task can start.
 
         Args:
             name: A task or its name.
             where: The same argument values that were passed to `pause`.
 
         Returns:
-            True if the pause was ended, or False if there was no such pause.
+            True if the jobs were resumed, or False if the task was not paused with these argument values.
 
         Raises:
             TaskNotFound: No node has the task.
@@ -419,17 +423,19 @@ class Hub(ScheduleApi):
         for_ms: int = 0,
         lifted: bool = False,
     ) -> list[str] | None:
-        """Start or end a pause, with arguments that may come from the command line. For internal use.
+        """Pause or resume the jobs of a task. For internal use.
+
+        Unlike `pause` and `resume`, this method also accepts argument values as unparsed text from the command line.
 
         Args:
             name: A task or its name.
             where: The argument values that select the jobs.
             texts: The raw text of the values that came from the command line, by name.
             for_ms: The length of the pause, or 0 for no end.
-            lifted: Whether to end the pause instead of starting it.
+            lifted: Whether to resume the jobs instead of pausing them.
 
         Returns:
-            The names of the members that did not reply, or None if there was no pause to end.
+            The names of the members that did not reply, or None if `lifted` is set but the jobs were not paused.
         """
         task = name if isinstance(name, str) else name.name
         local_task = self.find_task(task) if isinstance(name, str) else name
@@ -442,13 +448,16 @@ class Hub(ScheduleApi):
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
-        """Return the cluster's job statistics since startup. Their `silent` names the members that did not reply."""
+        """Return the job counters of the cluster, which each member keeps from the time it starts.
+
+        The attribute `silent` of the result names the members that did not reply.
+        """
         return StatsView.of(await self._request(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
-        """Return a snapshot of the cluster: its members, the owner of the delayed queue, and the queue lengths.
+        """Return a snapshot of the cluster: its members, its elected leader (`owner`), and the length of each queue.
 
-        The snapshot's `silent` names the members that did not reply.
+        The attribute `silent` of the snapshot names the members that did not reply.
         """
         return ClusterView.of(await self._request(GetStatus(), ClusterStatus))
 
@@ -481,10 +490,11 @@ class Hub(ScheduleApi):
     # --- private ------------------------------------------------------------------------------------------------------
 
     async def _with_job_id(self, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
-        """Resolve a job id, which is either 32 hexadecimal digits or a caller-chosen id, and run `operation` on it.
+        """Convert a job id from the user to the internal id, and return the result of `operation` for that job.
 
-        A caller-chosen id can also look like 32 hexadecimal digits. So if the operation finds no job with those digits,
-        or returns False, the id is also looked up as a caller-chosen one.
+        A job id is either generated (32 hexadecimal digits) or chosen by the application. A chosen id can also consist
+        of 32 hexadecimal digits. So if `operation` finds no job with the generated id, or returns False, this method
+        also looks the id up as a chosen id.
         """
         job = parse_job_id(job_id)
         not_found: JobNotFound | None = None
@@ -510,7 +520,9 @@ class Hub(ScheduleApi):
         return cast("R", False)
 
     async def _find_by_key(self, key: str) -> JobId | None:
-        """Return the internal id of the job that has the caller-chosen id `key`, or None."""
+        """Return the internal id of the job to which the application gave the id `key`, or None if there is no such
+        job.
+        """
         answer = await self.ask(FindJob(NO_JOB, key))
         if not isinstance(answer, JobList):
             return None
@@ -539,9 +551,10 @@ class Hub(ScheduleApi):
         return views
 
     async def _build_views(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
-        """Move the entries of `infos` into `views`, yielding regularly to the application's event loop.
+        """Convert each job in `infos` to a `JobView`, and add it to `views`. Let other coroutines run at intervals.
 
-        `infos` is emptied gradually, because freeing a million objects at once would also block the loop.
+        This method empties `infos` gradually, because freeing a million objects at once would also block the event
+        loop.
         """
         names: dict[Incarnation, str] | None = None
         infos.reverse()
@@ -565,7 +578,7 @@ class Hub(ScheduleApi):
         if isinstance(answer, Refused):
             raise error_from_refusal(answer)
         if not isinstance(answer, kind):
-            raise Bug(f"{type(call).__name__} was answered with {type(answer).__name__}")
+            raise Bug(f"the request {type(call).__name__} got an unexpected reply of type {type(answer).__name__}")
         return answer
 
 
@@ -579,7 +592,10 @@ def _parse_queue(name: Queue | str) -> Queue:
 
 
 def _parse_cursor(more: str) -> SortKey:
-    """Parse the `more` cursor of a page into the sort key of its last job. Raise `ParamsInvalid` if it is invalid."""
+    """Parse a pagination cursor (`JobViews.more`), and return the sort key of the last job on the previous page.
+
+    Raise `ParamsInvalid` if the cursor is invalid.
+    """
     at_ms, _, digits = str(more).partition(".")
     job = parse_job_id(digits)
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:

@@ -1,10 +1,12 @@
 """OpenTelemetry traces and metrics for jobs: `zhero.Node(middleware=[Tracing()])`.
 
-An enqueue is a span `enqueue NAME` and each run is a span `process NAME`, following the semantic conventions for
-messaging. The context travels as the application's propagator writes it, `traceparent` by default.
+Each enqueue call creates a span `enqueue NAME`, and each run of a job creates a span `process NAME`, following the
+semantic conventions for messaging. The trace context is stored in the job's headers, in the format of the application's
+propagator (`traceparent` by default).
 
-A `process` span always links to its `enqueue` span. A job that runs immediately is also its child. A delayed job, a job
-of a batch and a retry start a new trace, because otherwise a trace could stay open for days.
+A `process` span always links to its `enqueue` span. If the job runs immediately, its `process` span is also a child of
+the `enqueue` span. A delayed job, a job of a batch and a retry start a new trace, because otherwise a trace could stay
+open for days.
 """
 
 from __future__ import annotations
@@ -34,13 +36,13 @@ if TYPE_CHECKING:
 __all__ = ["Tracing"]
 
 NEW_TRACE_HEADER = "zhero-apart"
-"""Header that makes the run start a new trace."""
+"""The name of a job header that makes the job start a new trace instead of continuing the caller's trace."""
 
 _BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10)
 
 
 class Tracing(Middleware):
-    """Middleware that records OpenTelemetry spans and metrics for enqueues and runs.
+    """Middleware that records OpenTelemetry spans and metrics for each enqueue call and each run of a job.
 
     Example:
         ```python
@@ -59,8 +61,8 @@ class Tracing(Middleware):
         meter = metrics.get_meter("zhero", __version__, meter_provider)
         self._sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Jobs sent for enqueueing.")
         self._consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Runs started.")
-        self._send_s = _histogram(meter, "messaging.client.operation.duration", "Duration of an enqueue.")
-        self._process_s = _histogram(meter, "messaging.process.duration", "Duration of a run.")
+        self._send_s = _histogram(meter, "messaging.client.operation.duration", "Duration of an enqueue call.")
+        self._process_s = _histogram(meter, "messaging.process.duration", "Duration of a job's run.")
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
@@ -147,7 +149,7 @@ def _inject(context: EnqueueContext) -> None:
 
 
 def _record_error(span: trace.Span, error: BaseException) -> str:
-    """Record an exception without the values of sensitive arguments, and return its `error.type`."""
+    """Record an exception on the span, with sensitive argument values redacted. Return the exception's class name."""
     try:
         message = str(error)
     except Exception:
@@ -171,7 +173,10 @@ def _set_error(span: trace.Span, kind: type[BaseException], message: str) -> str
 
 
 def _parent_and_links(job: Context) -> tuple[contexts.Context, tuple[trace.Link, ...]]:
-    """Return the parent context of a run, never the one in which the node started, and the links of its span."""
+    """Return the parent context and the links for a job's `process` span.
+
+    The context comes only from the job's headers. It is never the context that was active when the node started.
+    """
     headers = job.headers
     sent = propagate.extract(headers, contexts.Context())
     producer = trace.get_current_span(sent).get_span_context()

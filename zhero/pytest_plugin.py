@@ -24,12 +24,20 @@ from .tasks.loader import load
 from .testing import TestNode
 
 Enqueued = Callable[..., list[dict[str, Any]]]
-"""The type of the `zhero_enqueued` fixture: a function that takes a zhero or Django task, a task name, or nothing."""
+"""The type of the `zhero_enqueued` fixture: a function that returns the arguments of each enqueued job.
+
+Its optional argument selects one task, and is a zhero task, a Django task or a task name.
+"""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the `zhero_tasks` configuration option."""
-    parser.addini("zhero_tasks", "modules, files or folders with the tasks of zhero_node", type="linelist", default=[])
+    parser.addini(
+        "zhero_tasks",
+        "modules, files or folders that contain the tasks for the `zhero_node` fixture",
+        type="linelist",
+        default=[],
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -75,14 +83,20 @@ def zhero_node(request: pytest.FixtureRequest) -> Iterator[TestNode]:
 
 @pytest.fixture
 def zhero_inline(request: pytest.FixtureRequest) -> Iterator[TestNode]:
-    """Provide a `TestNode` on which an enqueue runs its job and all jobs that it enqueues. Delayed jobs still wait."""
+    """Provide a `TestNode` on which an enqueue call returns only after the job has run.
+
+    The call also waits for any jobs that the job itself enqueues. Delayed jobs do not run before they are due.
+    """
     with _run_test_node(request, inline=True) as node:
         yield node
 
 
 @pytest.fixture
 def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
-    """Run no jobs, and return a function that lists the arguments of the enqueued jobs: all, or of one task."""
+    """Provide a function that lists the arguments of the enqueued jobs. No job runs during the test.
+
+    Pass a task or its name to the function to list only the jobs of that task.
+    """
     with _run_test_node(request, 0) as node:
 
         def enqueued(name: Any = None) -> list[dict[str, Any]]:

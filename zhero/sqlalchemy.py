@@ -1,7 +1,8 @@
 """Enqueue jobs after a SQLAlchemy transaction commits.
 
-Each transaction and savepoint has its own pending jobs. When it ends, a committed savepoint passes them to the
-enclosing transaction, a committed outermost transaction enqueues them, and any other ending discards them.
+Each transaction and savepoint has its own pending jobs. When a savepoint commits, its jobs move to the enclosing
+transaction. When the outermost transaction commits, its jobs are enqueued. If a transaction or savepoint ends in any
+other way, its jobs are discarded.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ class _TransactionJobs:
 
 @dataclass
 class _DeferredJobs:
-    """The jobs of a committed session, and the number of connections that have yet to commit its changes."""
+    """The jobs of a session that has committed inside outer transactions that are still open.
+
+    `uncommitted` is the number of connections whose outer transaction must still commit before the jobs are enqueued.
+    """
 
     jobs: list[PreparedJob]
     uncommitted: int
@@ -109,7 +113,10 @@ def _before_commit(session: Session) -> None:
 
 
 def _is_aborted(connection: Connection) -> bool:
-    """Return whether PostgreSQL will roll back at COMMIT, without an error, because a statement has failed."""
+    """Return whether the connection is in a PostgreSQL transaction in which a statement has failed.
+
+    PostgreSQL rolls such a transaction back at COMMIT, and reports no error.
+    """
     if connection.dialect.name != "postgresql" or connection.closed or connection.invalidated:
         return False
     info = getattr(connection.connection.driver_connection, "info", None)
@@ -160,7 +167,7 @@ def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
 
 
 def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed") -> None:
-    """Try to enqueue every job, then raise the first error."""
+    """Try to enqueue every job. If some attempts fail, raise the first error after all jobs have been tried."""
     errors: list[Exception] = []
     for job in jobs:
         try:
@@ -174,14 +181,17 @@ def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed
 
 
 def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
-    """Count the commit of one connection, and return the jobs that wait for no other."""
+    """Record that one connection has committed. Return those jobs for which all connections have now committed."""
     for deferred in committed:
         deferred.uncommitted -= 1
     return [job for deferred in committed if not deferred.uncommitted for job in deferred.jobs]
 
 
 class _OuterTransaction:
-    """Holds the jobs of committed sessions until the transaction of their connection commits."""
+    """A transaction that the application began on a connection, outside the sessions that use the connection.
+
+    This object holds the jobs of those sessions until the connection itself commits.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self.deferred: list[_DeferredJobs] = []
@@ -212,7 +222,10 @@ class _OuterTransaction:
     def _on_commit(self, *_: object) -> None:
         # Jobs are still here only if SQLAlchemy has stopped calling the private methods that are wrapped above.
         if jobs := _release(self._take()):
-            LOG.warning("! enqueueing just before the commit: upgrade zhero for this version of SQLAlchemy")
+            LOG.warning(
+                "! enqueueing just before the commit: zhero cannot detect the end of a commit in this version of "
+                "SQLAlchemy; upgrade zhero"
+            )
             _enqueue(jobs, "The transaction was about to commit")
 
     def _take(self, *_: object) -> list[_DeferredJobs]:

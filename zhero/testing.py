@@ -46,9 +46,12 @@ FINAL_EVENT_KINDS = frozenset(
     {"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"}
 )
 IDLE_ITERATIONS = 3
-"""Consecutive idle loop iterations after which the node counts as idle. A waiting job needs one to wake up."""
+"""The number of consecutive event loop iterations without work after which the node counts as idle.
+
+One iteration is not enough, because a job that is waiting needs an iteration to wake up.
+"""
 SPIN_COUNT = 50
-"""The number of idle checks that are made once per loop iteration, before slowing down to one every `POLL_S`."""
+"""How often the test node checks for idleness without sleeping. Later checks are `POLL_S` seconds apart."""
 POLL_S = 0.001
 EVENTS_MAX_COUNT = 1_000_000
 LIST_TIMEOUT_S = 10.0
@@ -76,8 +79,8 @@ class TestNode(Node):
         now: The initial time, as an aware `datetime`. `advance` moves it forward, and `run_at` is relative to it. With
             None, the node starts at the real time, and `run_at` stays relative to the real time even after `advance`.
         middleware: Middleware for enqueues and runs, as for `Node`.
-        inline: Whether an enqueue returns only after its job, and all jobs that it enqueues, have finished. Jobs that
-            are due later still wait.
+        inline: Whether an enqueue call returns only after the job, and all jobs that the job enqueues, have finished.
+            Jobs that are due later still wait.
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
@@ -146,7 +149,9 @@ class TestNode(Node):
         return Clock(start_at_ms=self._start_at_ms)
 
     def wall_ms(self) -> float:
-        """Return the time against which `run_at` is measured: the test's clock if `now` was given, else real time."""
+        """Return the current time for interpreting `run_at`: the test's clock if `now` was given, or else the real
+        time.
+        """
         return super().wall_ms() if self._start_at_ms is None else self._running().clock.now_ms()
 
     def time_of_day_ms(self) -> int:
@@ -154,7 +159,10 @@ class TestNode(Node):
         return self._running().clock.now_ms()
 
     def _specs(self) -> list[TaskSpec]:
-        """Return the task specs with the longest result TTL, because advancing the clock would expire results."""
+        """Return the task descriptions, changed so that results are kept for as long as possible.
+
+        Otherwise, advancing the test's clock would make results expire.
+        """
         return [
             replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()
         ]
@@ -196,7 +204,9 @@ class TestNode(Node):
         """
         driver = self._running()
         if driver.is_on_loop:
-            raise RuntimeError("advance_sync() would block the loop of this node: await node.advance() here")
+            raise RuntimeError(
+                "advance_sync() would block the event loop of this node: use `await node.advance()` here"
+            )
         return self.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
     def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
@@ -213,7 +223,7 @@ class TestNode(Node):
         """
         driver = self._running()
         if driver.is_on_loop:
-            raise RuntimeError("enqueued() would block the loop of this node: await node.all_jobs() here")
+            raise RuntimeError("enqueued() would block the event loop of this node: use `await node.all_jobs()` here")
         name = name.name if isinstance(name, Task) else name
         if name is not None and name not in self.tasks:
             raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
@@ -226,7 +236,7 @@ class TestNode(Node):
         return [dict(job.params) for job in ordered]
 
     def _record_enqueue(self, call: Call) -> None:
-        """Remember the order of enqueues, which IDs chosen by the application do not reveal."""
+        """Record the order in which jobs are enqueued, because job ids that the application chooses do not show it."""
         if isinstance(call, Enqueue):
             with self._lock:
                 self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
@@ -261,7 +271,10 @@ class TestNode(Node):
         return future
 
     def _runs_inline(self, call: Call) -> bool:
-        """Return whether the call must wait for its jobs. Inside a job it need not: the outermost enqueue waits."""
+        """Return whether this is an enqueue call that must wait until its jobs have run, because `inline` is set.
+
+        A call from inside a job does not wait, because the test's own enqueue call already waits for all jobs.
+        """
         return self._inline and isinstance(call, Enqueue) and not _current_job_id()
 
     def _count_pending_calls(self, job_id: str, delta: int) -> None:
@@ -287,7 +300,9 @@ class TestNode(Node):
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
     async def _has_runnable_job(self) -> bool:
-        """Return whether a running job can make progress, because it is not waiting for a reply."""
+        """Return whether any running job can make progress, which means that it is not waiting for a reply from the
+        node.
+        """
         if not await self.queue_length("processing"):
             return False
         return any(not self._pending_calls[job.id] for job in await self._running_jobs())
