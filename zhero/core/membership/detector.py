@@ -8,11 +8,12 @@ Every member receives the heartbeats of all others, so a member is checked only 
 - Nothing has arrived from it for `silence_ms`. The detector pings the member, and asks other members to ping it too. If
   no ping succeeds in time, the member becomes a suspect (see `swim.py`).
 
-A member whose event loop is blocked still sends heartbeats from another thread. It is lagging, not silent.
+A member whose event loop is blocked still sends heartbeats from another thread. Such a member is called *lagging*, and
+is not suspected.
 
 The detector also notices when the local process was paused, for example by SIGSTOP or a sleeping machine. After a pause
-longer than `pause_ms`, the others may have declared this node dead. The node is then *unconfirmed*: it starts no jobs
-until a member answers its ping, or until no other member is left.
+longer than `pause_ms`, the other members may have declared this node dead. The node is then *unconfirmed*: it starts no
+jobs until a member answers its ping, or until no other member is left.
 
 There is at most one check of each kind per member, plus `RELAYED_CHECKS_MAX_COUNT` checks for other members.
 """
@@ -44,20 +45,20 @@ from .swim import Swim
 INDIRECT_PING_COUNT = 3
 """Maximum number of other members that are asked to ping a silent member."""
 RELAYED_CHECKS_MAX_COUNT = 1_000
-"""Maximum number of checks that this node runs for other members. Further requests get no reply."""
+"""Maximum number of liveness checks that this node runs on behalf of other members. Further requests get no reply."""
 LAG_RECOVERY_FACTOR = 2
-"""A member stops counting as lagging when no heartbeat has reported lag for this multiple of `lag_ms`."""
+"""How long a member keeps counting as stalled after its event loop has recovered, as a multiple of `lag_ms`."""
 PROBE_INTERVAL_MS = 1_000
-"""Minimum time between two probes of the same member."""
+"""Minimum time between two attempts to open a test TCP connection to the same member."""
 
 
 @dataclass(slots=True)
 class _PingCheck:
-    """A ping to a member, which becomes a suspect at `expires_at_ms` unless it shows that it is alive.
+    """A ping that awaits a reply. If the member shows no sign of life by `expires_at_ms`, it is suspected to be dead.
 
     Attributes:
-        rival: Another process that claims the member's node id. If set, a member that does not answer is replaced by
-            the rival instead of becoming a suspect.
+        rival: Another process that claims the member's node id, or None. If the member does not answer, that process
+            replaces the member immediately.
         is_second_attempt: Whether the ping was repeated because other messages arrived during the first one.
     """
 
@@ -89,7 +90,10 @@ class _ConnectCheck:
 
 @dataclass(slots=True)
 class _RelayedCheck:
-    """A ping or probe that this node runs for another member. `ref` is the requester's number for the check."""
+    """A liveness check of `target` that this node runs on behalf of another member, the `requester`.
+
+    `ref` is the requester's id for the check.
+    """
 
     requester: Incarnation
     ref: int
@@ -100,7 +104,7 @@ class _RelayedCheck:
 
 
 class FailureDetector:
-    """Checks silent members, for this node and on request for other members."""
+    """Checks whether members that have stopped sending are still alive, also on behalf of other members."""
 
     def __init__(
         self, member_list: MemberList, swim: Swim, profile: Profile, outbox: Outbox, rng: Random, now_ms: int
@@ -122,16 +126,21 @@ class FailureDetector:
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the others may have declared this node dead during a pause. If so, the node starts no jobs."""
+        """Whether this process has stalled for so long that its peers may have declared it dead.
+
+        If so, the node starts no jobs until a peer confirms that the node is still a member.
+        """
         return self._confirmation_ref != 0
 
     # --- pauses of the local process ----------------------------------------------------------------------------------
 
     def detect_pause(self, now_ms: int) -> int:
-        """Check whether the local process was paused since the last input. Call this before handling any input.
+        """Check whether this process was suspended or stalled since the engine was last called.
+
+        Call this before handling any message, call or timer.
 
         Returns:
-            The length of the pause in milliseconds, or 0 if there was none or this node has no other members.
+            The length of the stall in milliseconds, or 0 if there was no stall or this node has no peers.
         """
         paused_ms = now_ms - self._last_input_at_ms - self._profile.heartbeat_ms
         self._last_input_at_ms = now_ms
@@ -174,14 +183,17 @@ class FailureDetector:
         self._outbox.emit(MembershipConfirmed())
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Restart a confirmation that is in progress, because earlier replies apply to the old incarnation."""
+        """If this node is waiting for its peers to confirm its membership, ask them again.
+
+        The node has rejoined, and replies to earlier requests apply only to its old incarnation.
+        """
         if self._confirmation_ref:
             self._mark_unconfirmed(now_ms)
 
     # --- incoming messages --------------------------------------------------------------------------------------------
 
     def record_contact(self, member: Member, now_ms: int) -> None:
-        """Record that a message arrived directly from the member, and clear any suspicion of it."""
+        """Record that a message has arrived directly from `member`, so the member is no longer suspected to be dead."""
         if now_ms > member.last_seen_at_ms:
             member.last_seen_at_ms = now_ms
         if self._ping_checks:
@@ -193,7 +205,7 @@ class FailureDetector:
             self._outbox.pending_work.cluster = True
 
     def handle_heartbeat(self, member: Member, heartbeat: Heartbeat, now_ms: int) -> None:
-        """Update a member's load and lag from its heartbeat."""
+        """Record the load and the event loop lag that a member reports in its heartbeat."""
         if (
             not member.heartbeat_count
             or heartbeat.slots != member.slots
@@ -264,7 +276,7 @@ class FailureDetector:
     # --- refused connects -----------------------------------------------------------------------------------------
 
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Probe a member after an established connection to it was lost."""
+        """Test whether a member still accepts TCP connections, after an established connection to it was lost."""
         member = self._member_list.get(incarnation)
         if member is not None and member is not self._member_list.local:
             self._start_probe(member, now_ms)
@@ -283,7 +295,10 @@ class FailureDetector:
         self._outbox.add_effect(Probe(member.info))
 
     def _repeat_probe(self, incarnation: Incarnation, connect_check: _ConnectCheck, now_ms: int) -> None:
-        """Probe a member again after one refused connect, unless it has sent something since."""
+        """Try to connect to a member a second time, after the first attempt was refused.
+
+        The check ends instead if the member has sent a message in the meantime.
+        """
         member = self._member_list.get(incarnation)
         if member is None or member.last_seen_at_ms > connect_check.started_at_ms:
             del self._connect_checks[incarnation]
@@ -297,15 +312,18 @@ class FailureDetector:
         self._outbox.add_effect(Probe(member.info))
 
     def _is_probe_conclusive(self, member: Member) -> bool:
-        """Return whether a refused connect would prove that the member is dead.
+        """Return whether a refused TCP connection would prove that the member is dead.
 
-        It proves nothing if the member was never reached, if its address may belong to a proxy, or if its listener is
-        paused.
+        A refusal proves nothing if the member was never reached, if its address may belong to a proxy, or if the member
+        has temporarily stopped accepting connections.
         """
         return member.heartbeat_count > 0 and not member.info.is_advertised and not member.is_listener_paused
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> None:
-        """Handle the result of a probe, for this node's own check and for checks that other members requested."""
+        """Handle the result of a test connection to a member.
+
+        The result applies both to this node's own check of the member and to checks that other members have requested.
+        """
         member, was_refused = self._member_list.get(incarnation), result is not ProbeResult.UNKNOWN
         for ref, relayed in list(self._relayed_checks.items()):
             if not relayed.is_ping and relayed.target == incarnation:
@@ -370,7 +388,7 @@ class FailureDetector:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Start checks of silent members, and act on checks that have timed out."""
+        """Start checking the members that have sent nothing for too long, and handle the checks that have timed out."""
         if self._member_list.others:
             self._swim.record_tick(is_late=now_ms - self._ticked_at_ms > self._profile.heartbeat_ms * 5 // 4)
         self._ticked_at_ms = now_ms
@@ -407,7 +425,10 @@ class FailureDetector:
             self._request_confirmation(now_ms)
 
     def process_pending(self) -> None:
-        """Drop the checks of departed members, and confirm this node if no other member is left."""
+        """Drop the liveness checks of members that are gone.
+
+        If this node is waiting for a peer to confirm its membership but has no peers left, stop waiting.
+        """
         for table in (self._ping_checks, self._connect_checks, self._probed_at_ms):
             if table:
                 for incarnation in [incarnation for incarnation in table if incarnation not in self._member_list]:
@@ -433,13 +454,16 @@ class FailureDetector:
         self._start_probe(member, now_ms)
 
     def _reject_rival(self, rival: MemberInfo, member: Member) -> None:
-        """Notify the rival process that it must stop, because the existing member with its node id is alive."""
+        """Notify the process `rival` that it must stop, because the live `member` already uses the same node id."""
         self._outbox.add_effect(
             SendToEndpoint(rival.endpoint, Frame(self._swim.local_incarnation, None, [IdentityInUse(member.info)]))
         )
 
     def _resolve_identity_conflict(self, member: Member, check: _PingCheck, rival: MemberInfo, now_ms: int) -> None:
-        """Decide between a member that did not answer a ping and a rival process that claims its node id."""
+        """Decide which of two processes keeps a node id, after the existing `member` has failed to answer a ping.
+
+        `rival` is the new process that claims the same id.
+        """
         if member.last_seen_at_ms <= check.started_at_ms:
             self._swim.declare_dead(member, DeathCause.REPLACED, now_ms)
         elif check.is_second_attempt:
@@ -451,7 +475,10 @@ class FailureDetector:
     def check_identity_conflict(
         self, member: Member, rival: MemberInfo, now_ms: int, *, is_second_attempt: bool = False
     ) -> None:
-        """Ping a member whose node id another process claims. The rival replaces it if it does not answer."""
+        """Ping `member`, because another process, `rival`, claims the same node id.
+
+        If the member does not answer, the rival replaces it.
+        """
         if member.incarnation not in self._ping_checks:
             self._last_ref += 1
             # Wait longer than a heartbeat interval: a member with a blocked event loop still sends heartbeats.
@@ -465,9 +492,10 @@ class FailureDetector:
         return member.last_seen_at_ms + self._swim.silence_ms
 
     def deadline_ms(self) -> int | None:
-        """Return the time of the next tick, or None if there are no other members.
+        """Return the time at which `tick` must next be called, or None if there are no other members.
 
-        A tick is needed in every heartbeat interval, to detect silent members and local pauses.
+        `tick` must run in every heartbeat interval, to detect members that have stopped sending and stalls of this
+        process.
         """
         if not self._member_list.others:
             return None

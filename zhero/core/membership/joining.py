@@ -37,27 +37,35 @@ from .swim import Swim
 FIRST_RETRY_MS = 200
 """Delay before an unanswered join request is repeated. It doubles each time, up to four heartbeat intervals."""
 INITIAL_SEED_COUNT = 2
-"""Number of seeds in the first join attempt, doubled for each retry.
+"""Number of seed addresses that a node contacts in its first attempt to join. The number doubles with each retry.
 
-It is small because every member that admits a node broadcasts that to all others.
+The number is small because every member that admits a node broadcasts that news to all other members.
 """
 BOOTSTRAP_DELAY_MS = 400
-"""Time that a node must search for members before it may bootstrap a cluster for other starting nodes."""
+"""How long a starting node must search for an existing cluster before it may found a cluster with other starting nodes.
+"""
 SEED_WAIT_MS = 1_200
-"""Time that a node waits before bootstrapping while a seed has not replied."""
+"""How long a starting node waits for a reply from every seed address before it may found a new cluster."""
 DEFER_TO_OLDER_MS = 2_500
-"""Time that a node waits before bootstrapping if it knows of a node that started earlier.
+"""How long a starting node waits before it founds a cluster, if it knows of another node that started earlier.
 
-Replies are slow when many nodes start together. The wait restarts with each join request from the older node.
+The older node should found the cluster, but replies are slow when many nodes start together. The wait restarts with
+each join request from the older node.
 """
 SOLO_GRACE_MS = 250
-"""If `solo_after_ms` is overrun by this much, the event loop was blocked, and the node waits this long again."""
+"""Extra time to wait for replies before a node starts a cluster alone, if its event loop was blocked.
+
+The loop counts as blocked if the `solo_after_ms` timer fires late by at least this much.
+"""
 DEAD_RETRY_MAX_COUNT = 8
-"""Maximum number of dead members that are contacted in one retry."""
+"""Maximum number of dead members that a node tries to contact in one round of reconnection attempts."""
 SYNCS_PER_HEARTBEAT = 4
 """Maximum number of member list exchanges that a node starts per heartbeat interval."""
 SYNC_MS_PER_MEMBER = 20
-"""Minimum time between two member list exchanges, per member: a larger cluster has longer lists and more exchanges."""
+"""Minimum time between two exchanges of member lists, for each member in the cluster.
+
+The time grows with the cluster, because a larger cluster has longer lists and more exchanges.
+"""
 
 
 class Joining:
@@ -107,11 +115,11 @@ class Joining:
     # --- seeds ----------------------------------------------------------------------------------------------------
 
     def start(self, seeds: Sequence[str], has_older_local_node: bool, now_ms: int) -> None:
-        """Start sending join requests to the seeds, or start a cluster alone if there are none.
+        """Start sending join requests to the seed addresses. Without seed addresses, start a new cluster alone.
 
         Args:
-            has_older_local_node: Whether one of the seeds is a running node that started before this one. That node
-                bootstraps the cluster, or has already done so.
+            has_older_local_node: Whether one of the seeds is a running node that started before this node. That older
+                node founds the cluster, or has already done so.
         """
         self._seeds = dict.fromkeys(seed for seed in seeds if seed != self._member_list.local.info.endpoint)
         if self._seeds:
@@ -123,7 +131,7 @@ class Joining:
             self._become_member(1, now_ms)
 
     def update_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
-        """Replace the seed addresses, and contact new ones at once."""
+        """Replace the seed addresses, and contact the newly added addresses at once."""
         new_seeds = dict.fromkeys(seed for seed in seeds if seed != self._member_list.local.info.endpoint)
         if any(seed not in self._seeds for seed in new_seeds):
             self._retry_at_ms = now_ms
@@ -148,7 +156,10 @@ class Joining:
         return now_ms + interval_ms // 2 + self._rng.randrange(interval_ms)
 
     def _retry(self, now_ms: int) -> None:
-        """Contact the seeds that are not members and, once this node has joined, some dead members too."""
+        """Send a join request to each seed address that is not a member.
+
+        If this node has already joined, also contact some dead members, in case a network partition has ended.
+        """
         # Without a majority a suspect is never declared dead. A new process that does not know this node may listen at
         # its address by now.
         lost_endpoints = [member.info.endpoint for member in self._swim.lasting_suspects]
@@ -178,7 +189,9 @@ class Joining:
             self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
 
     def withdraw(self) -> None:
-        """Send the leave message to seeds that have not replied: they may have admitted this node already."""
+        """Send a leave message to the seeds that have not answered a join request, in case they have admitted this
+        node.
+        """
         known = {member.info.endpoint for member in self._member_list.others}
         for endpoint in self._contacted_seeds:
             if endpoint not in known:
@@ -196,7 +209,10 @@ class Joining:
         return SyncMembers(updates, wants_reply)
 
     def handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
-        """Merge the sender's member list, and admit the sender if it is new. The first entry describes the sender."""
+        """Merge the sender's member list into the local list, and admit the sender if it is not a member yet.
+
+        The first entry of the message describes the sender.
+        """
         if message.updates and not is_valid_member_update(message.updates[0]):
             self._outbox.emit(PeerMisbehaved(sender, "sent invalid details about itself"))
             return
@@ -231,11 +247,11 @@ class Joining:
             self._send_to_endpoint(info.endpoint, self._make_sync(wants_reply=True))
 
     def _handle_duplicate_identity(self, sender: Incarnation, message: SyncMembers) -> None:
-        """Handle a member list from another process that uses this node's id.
+        """Handle a member list from another process that uses this node's id, and decide which process must stop.
 
-        A process that is still joining is rejected. Of two members, the one that knows fewer members must stop, or in a
-        tie the one that started later. If this node must stop, it sends its member list so that the other process
-        rejects it.
+        If the other process is still joining, it is rejected. If both are members, the process that knows fewer members
+        must stop; in a tie, the process that started later. If this node must stop, it sends its member list, which
+        makes the other process reject this node.
         """
         is_rival = sender.node == self._swim.local_incarnation.node and sender.boot != self._swim.local_incarnation.boot
         if not (is_rival and message.updates and self.is_member):
@@ -249,7 +265,10 @@ class Joining:
             self._send_to_endpoint(sender_update.member.endpoint, self._make_sync(wants_reply=False))
 
     def _admit_sender(self, sender_update: MemberUpdate, now_ms: int) -> Member | None:
-        """Try to admit a sender that is not a member. Return its entry, or None if it cannot be admitted now."""
+        """Try to admit a node that has sent a join request.
+
+        Return the new `Member`, or None if it cannot be admitted now.
+        """
         incarnation = sender_update.member.incarnation
         existing = self._member_list.get_by_node(incarnation.node)
         if existing is not None and existing.incarnation.boot != incarnation.boot:
@@ -280,7 +299,7 @@ class Joining:
         )
 
     def _is_founder(self, other: Incarnation) -> bool:
-        """Return whether this node started before the other one, according to their clocks, and so should bootstrap."""
+        """Return whether this node started before `other`, and should therefore be the one to found the cluster."""
         local = self._swim.local_incarnation
         return (local.boot, local.node) < (other.boot, other.node)
 
@@ -291,7 +310,10 @@ class Joining:
         return member
 
     def compare_views(self, member: Member, now_ms: int) -> None:
-        """Start a member list exchange if the hash in the member's heartbeats has differed from ours for `sync_ms`."""
+        """Exchange member lists with `member` if its list has differed from this node's list for `sync_ms`.
+
+        The lists are compared by the hash in the member's heartbeats.
+        """
         if member.view_hash == self._member_list.view_hash:
             if self._view_differs_since_ms:
                 self._view_differs_since_ms.pop(member.incarnation, None)
@@ -308,7 +330,9 @@ class Joining:
     # --- members that were declared dead ------------------------------------------------------------------------------
 
     def notify_dead_sender(self, departed: DepartedMember, now_ms: int) -> None:
-        """Notify a sender that it was declared dead, at most once per heartbeat interval."""
+        """Notify a node that is still sending messages that it was declared dead, at most once
+        per heartbeat interval.
+        """
         incarnation = departed.info.incarnation
         if departed.state is MemberState.LEFT:
             return  # its last messages may arrive after its leave message
@@ -320,7 +344,7 @@ class Joining:
             self._send_to_endpoint(departed.info.endpoint, MemberUpdates([departed.as_update]))
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Announce the new incarnation to all members, which ignore its messages until they know it."""
+        """Announce this node's new incarnation to all members. Until then, the members ignore this node's messages."""
         for member in self._member_list.others:
             self._outbox.send(member.incarnation, SyncMembers([self._member_list.local.as_update], True))
         self._retry_at_ms = now_ms
@@ -337,7 +361,7 @@ class Joining:
             self._retry(now_ms)
 
     def process_pending(self) -> None:
-        """Drop the timestamps of members and tombstones that no longer exist."""
+        """Drop the timestamps that are kept for nodes which the member list no longer contains."""
         if len(self._view_differs_since_ms) > len(self._member_list.others):
             for incarnation in [
                 incarnation for incarnation in self._view_differs_since_ms if incarnation not in self._member_list
@@ -352,7 +376,7 @@ class Joining:
                 del self._notified_dead_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
-        """Return when to contact seeds again or to start alone, or None if there is no address to try."""
+        """Return the time at which to contact the seed addresses again or to start a cluster alone, or None."""
         if self._swim.has_left:
             return None
         if self._seeds or self._member_list.departed or self._swim.lasting_suspects or not self.is_member:

@@ -7,8 +7,9 @@ A session connects two incarnations. It numbers reliable messages from 1, and th
 order. Every frame in the other direction carries a cumulative ack. If no ack arrives within `resend_ms`, the sender
 resends all messages in flight, with exponential backoff. Unreliable messages have no number and may be lost.
 
-A session ends when either incarnation ends. A reliable message therefore either arrives or the incarnation is gone; it
-never arrives later. Each frame names its receiver, so a new process on the same port ignores old frames.
+A session ends when either incarnation ends. A reliable message therefore arrives unless one of the incarnations ends
+first, and it never arrives after that. Each frame names its receiver, so a new process on the same port ignores old
+frames.
 
 At most `LINK_WINDOW_COUNT` messages and about `LINK_WINDOW_BYTES` are in flight per peer. The rest are queued here.
 """
@@ -28,20 +29,25 @@ from ..schema.members import Incarnation, MemberState
 from ..schema.messages import Frame, Message, ReportsAcked
 
 ACK_DELAY_MS = 20
-"""Maximum time that an ack waits for an outgoing frame to carry it."""
+"""Maximum time for which an acknowledgement is delayed so that it can be sent together with other messages."""
 ACK_COUNT = 64
 """Number of unacknowledged messages at which the receiver sends an ack at once."""
 FAST_RESEND_DIVISOR = 10
-"""A repeated ack in a frame without reliable messages triggers a resend after `resend_ms` divided by this number.
+"""Shortens the resend timeout when the peer repeats its last acknowledgement in a frame without reliable messages.
 
-An earlier ack may have been sent before the message arrived.
+The timeout is then `resend_ms` divided by this number. It is not zero, because the peer may have sent the
+acknowledgement before the message arrived.
 """
 ROUND_TRIP_DECAY_PERCENT = 75
-"""Percentage of the round-trip estimate that remains after each ack, unless the new measurement is higher."""
+"""How slowly the estimate of the round-trip time decreases.
+
+After each acknowledgement, the estimate becomes this percentage of its old value, or the new measurement if that is
+higher.
+"""
 ROUND_TRIP_MAX_FACTOR = 8
 """Maximum factor by which slow round trips extend the ack timeout."""
 BULK_IN_FLIGHT_MAX_BYTES = 1024 * 1024
-"""Bytes in flight at which bulk senders wait, so that urgent messages are not delayed behind their data."""
+"""Senders of bulk data wait while this many bytes are unacknowledged, so that urgent messages are not delayed."""
 RESEND_MAX_FACTOR = 8
 """Maximum backoff between resends, as a multiple of the ack timeout."""
 _MESSAGE, _SIZE = itemgetter(0), itemgetter(1)
@@ -49,12 +55,12 @@ _MESSAGE, _SIZE = itemgetter(0), itemgetter(1)
 
 @dataclass(slots=True)
 class _Session:
-    """The state of the link to one peer. Each message is stored with its estimated size in bytes.
+    """The state of the reliable connection to one peer. Each message is stored with its estimated size in bytes.
 
     Attributes:
         acked: The highest sequence number that the peer has acknowledged.
         in_flight: Sent messages that are not acknowledged yet. The first one has the number `acked + 1`.
-        queued: Messages that do not fit into the window yet.
+        queued: Messages that are not sent yet, because too many earlier messages are unacknowledged.
         piggybacked: Messages that wait for the next frame, which leaves at `ack_at_ms` at the latest.
         sent_at_ms: When the oldest message in flight was last sent, or became the oldest.
         first_sent_at_ms: When the oldest message in flight was first sent, or became the oldest.
@@ -79,7 +85,7 @@ class _Session:
     ack_at_ms: int | None = None
 
     def record_send(self, now_ms: int, resend_ms: int) -> None:
-        """Record that the oldest message in flight is being sent, and set the resend timer."""
+        """Record that the oldest unacknowledged message is being sent, and set the timer for sending it again."""
         self.sent_at_ms = now_ms
         self.resend_at_ms = now_ms + self.ack_timeout_ms(resend_ms) * self.resend_factor
 
@@ -97,14 +103,20 @@ class _Session:
         )
 
     def needs_flush(self, now_ms: int) -> bool:
-        """Return whether the session has queued messages or an expired timer, or has become idle."""
+        """Return whether `Link.flush` must process this connection.
+
+        This is the case if messages are queued, a timer has expired, or the connection has become idle.
+        """
         resend_at_ms, ack_at_ms = self.resend_at_ms, self.ack_at_ms
         if self.queued or (resend_at_ms is None and ack_at_ms is None):
             return True
         return (resend_at_ms is not None and now_ms >= resend_at_ms) or (ack_at_ms is not None and now_ms >= ack_at_ms)
 
     def fill_window(self) -> list[tuple[Message, int]]:
-        """Move as many queued messages into flight as the window allows, and return them."""
+        """Return the queued messages that may be sent now, and record them as unacknowledged.
+
+        The number and size of unacknowledged messages are limited, so some messages may stay queued.
+        """
         taken: list[tuple[Message, int]] = []
         self.queued += self.piggybacked
         self.piggybacked = []
@@ -119,7 +131,7 @@ class _Session:
 
 
 class Link:
-    """The reliable sessions between this node and all other members."""
+    """The reliable, ordered connections between this node and all other members."""
 
     def __init__(self, local: Incarnation, profile: Profile, outbox: Outbox) -> None:
         self._local = local
@@ -131,29 +143,33 @@ class Link:
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def open(self, peer: Incarnation) -> None:
-        """Start a session with a new member."""
+        """Start a reliable connection to a new member."""
         self._sessions.setdefault(peer, _Session())
 
     def close(self, peer: Incarnation) -> None:
-        """End the session with a departed member. Its unacknowledged messages may or may not have arrived."""
+        """End the reliable connection to a member that is gone. Unacknowledged messages may or may not have arrived."""
         self._sessions.pop(peer, None)
         self.active_peers.pop(peer, None)
         self._outbox.reliable.pop(peer, None)
 
     def reset_after_rejoin(self, local: Incarnation) -> None:
-        """Restart all sessions under this node's new incarnation."""
+        """Reset the reliable connections to all members, because this node has rejoined under
+        the incarnation `local`.
+        """
         self._local = local
         self._sessions = {peer: _Session() for peer in self._sessions}
         self.active_peers.clear()
         self._outbox.reliable.clear()
 
     def backlog(self, peer: Incarnation) -> int:
-        """Return the number of messages to the peer that do not fit into the window yet."""
+        """Return the number of messages to `peer` that are queued because too many earlier
+        messages are unacknowledged.
+        """
         session = self._sessions.get(peer)
         return 0 if session is None else len(session.queued)
 
     def oldest_unacked(self, peer: Incarnation) -> int | None:
-        """Return the number of the oldest message that the member has not acknowledged, if there is one."""
+        """Return the sequence number of the oldest message that `peer` has not acknowledged, or None."""
         session = self._sessions.get(peer)
         return session.acked + 1 if session is not None and session.in_flight else None
 
@@ -308,26 +324,29 @@ class Link:
         """Check the invariants of all sessions.
 
         Raises:
-            Bug: A window is exceeded, a byte count is wrong, or a session has work but no timer.
+            Bug: Too many messages are unacknowledged, a byte count is wrong, or a connection has work but no timer.
         """
         for peer, session in self._sessions.items():
             if len(session.in_flight) > LINK_WINDOW_COUNT:
-                raise Bug(f"{len(session.in_flight)} messages are in flight to {peer}")
+                raise Bug(f"too many messages to {peer} are unacknowledged: {len(session.in_flight)}")
             estimated_bytes = sum(message_bytes for _, message_bytes in session.in_flight) if session.in_flight else 0
             if estimated_bytes != session.in_flight_bytes:
-                raise Bug(f"the count of bytes in flight to {peer} is wrong")
+                raise Bug(f"the byte counter for {peer} differs from the size of the unacknowledged messages")
             if bool(session.in_flight) != (session.resend_at_ms is not None) or (
                 session.queued and not session.in_flight
             ):
-                raise Bug(f"the resend timer for {peer} does not match the messages in flight")
+                raise Bug(f"the resend timer for {peer} must be set exactly when messages are unacknowledged")
             if session.piggybacked and session.ack_at_ms is None:
-                raise Bug(f"messages wait for a frame to {peer}, but no frame is scheduled")
+                raise Bug(f"messages to {peer} are waiting for the next frame, but no frame is scheduled")
             if (session.in_flight or session.ack_at_ms is not None) and peer not in self.active_peers:
-                raise Bug(f"the session with {peer} has work but is not marked as active")
+                raise Bug(f"{peer} has pending messages or acknowledgements, but is not in `active_peers`")
 
 
 def _is_introduction(message: Message) -> bool:
-    """Return whether the message introduces its sender as a member, which a sync from a leaving node does not."""
+    """Return whether `message` makes the receiver add the sender to its member list.
+
+    A `SyncMembers` message does that, unless its sender has left.
+    """
     return isinstance(message, SyncMembers) and message.updates[0].state is not MemberState.LEFT
 
 

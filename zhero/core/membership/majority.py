@@ -36,9 +36,12 @@ from ..schema.members import Incarnation, MemberState
 from .member_list import DepartedMember, MemberList
 
 DEAD_VOTER_RETENTION_MS = 10_000
-"""Time for which a dead member remains a voter. It passes only while this node has the lease."""
+"""How long a dead member still counts towards the cluster size from which the majority is computed.
+
+Only time during which this node can reach a majority is counted.
+"""
 UNKNOWN_JOIN_NUMBER = 1 << 62
-"""Join number for a voter that is known only from the journal."""
+"""The join number of a former member that is known only from the journal. It sorts after all real join numbers."""
 
 
 @dataclass(slots=True)
@@ -47,9 +50,9 @@ class _Voter:
 
     Attributes:
         join_number: The node's join number, used to break a tie.
-        counts_at_ms: When a new voter starts to count, unless it sends a grant earlier. The delay keeps a join from
-            turning a majority into a minority.
-        gone_since_ms: When the node stopped being a member, or None if it is one.
+        counts_at_ms: When a new member starts to count, unless it answers a ping earlier. Without this delay, a
+            joining node could turn a majority into a minority.
+        gone_since_ms: When the node stopped being a member, or None if it is still a member.
     """
 
     join_number: int
@@ -58,7 +61,10 @@ class _Voter:
 
 
 class Majority:
-    """The quorum lease of this node. If majority mode is off, the node always has the lease."""
+    """Tracks whether this node holds the quorum lease, which means that it can reach a majority of the members.
+
+    Unless `partition="majority"` is set, the node always holds the lease.
+    """
 
     def __init__(self, member_list: MemberList, profile: Profile, limits: Limits, outbox: Outbox) -> None:
         self.is_enabled = limits.majority
@@ -82,7 +88,10 @@ class Majority:
 
     @property
     def is_awaiting_first_lease(self) -> bool:
-        """Whether the first lease may still arrive, so that callers should wait instead of being refused."""
+        """Whether this node has just started and may still reach a majority.
+
+        If so, calls wait instead of being refused.
+        """
         if not self.is_enabled or self._has_had_lease:
             return False
         return self._first_lease_deadline_ms is None or self._now_ms < self._first_lease_deadline_ms
@@ -109,15 +118,18 @@ class Majority:
         return 2 * len(nodes) > len(voters)
 
     def _active_voters(self) -> list[NodeId]:
-        """Return the voters that already count."""
+        """Return the nodes that currently count towards the cluster size from which the majority is computed."""
         return [node for node, voter in self._voters.items() if voter.counts_at_ms <= self._now_ms]
 
     def has_replied_since(self, incarnation: Incarnation, at_ms: int) -> bool:
-        """Return whether the member has answered a ping sent after `at_ms`. Always True if majority mode is off."""
+        """Return whether the member has answered a ping that was sent after `at_ms`.
+
+        Unless `partition="majority"` is set, always return True.
+        """
         return not self.is_enabled or self._granted_at_ms.get(incarnation, 0) > at_ms
 
     def describe_missing_quorum(self) -> str:
-        """Return a message for users that explains why this node has no lease."""
+        """Return a message for users that explains why this node cannot reach a majority."""
         reachable_count = 1 + len(self._granting_members())
         if self._quorum:
             return f"too few members are reachable ({reachable_count}), and quorum is {self._quorum}"
@@ -128,7 +140,7 @@ class Majority:
     # --- changing -------------------------------------------------------------------------------------------------
 
     def restore_voters(self, nodes: Iterable[NodeId]) -> None:
-        """Add the nodes that were members before the restart, according to the journal, as voters."""
+        """Count the members that the journal lists from before the restart when a majority is computed."""
         for node in nodes:
             self._voters.setdefault(node, _Voter(UNKNOWN_JOIN_NUMBER))
 
@@ -140,11 +152,16 @@ class Majority:
                 self._voters[sender.node].counts_at_ms = 0
 
     def reset_after_rejoin(self) -> None:
-        """Discard all grants, because they were given to the previous incarnation."""
+        """Discard all replies that count towards the quorum lease, because they apply to this
+        node's old incarnation.
+        """
         self._granted_at_ms.clear()
 
     def update_lease(self, now_ms: int) -> None:
-        """Gain or lose the lease according to the current grants. Call this before each input and after changes."""
+        """Decide whether this node holds the quorum lease, from the members' recent replies to its pings.
+
+        Call this before handling any message, call or timer, and after the members have changed.
+        """
         if not self.is_enabled:
             return
         self._now_ms = now_ms
@@ -164,7 +181,10 @@ class Majority:
             self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
 
     def take_wait_ended(self) -> bool:
-        """Return True once, when the callers that waited for the first lease can continue."""
+        """Return whether the wait for this node's first quorum lease has just ended. True is returned only once.
+
+        The calls that were deferred during the wait can then be handled.
+        """
         has_ended = self._has_waiting_callers and not self.is_awaiting_first_lease
         self._has_waiting_callers = self._has_waiting_callers and not has_ended
         return has_ended
@@ -178,7 +198,10 @@ class Majority:
         ]
 
     def _update_voters(self, now_ms: int) -> None:
-        """Add new members to the voters, and remove voters that have left or have been dead for long enough."""
+        """Update the set of nodes from which the majority is computed.
+
+        New members are added. Members that have left, or have been dead for long enough, are removed.
+        """
         join_numbers = {
             member.incarnation.node: member.join_number for member in self._member_list if member.join_number
         }
@@ -222,7 +245,7 @@ class Majority:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Ping all members to renew the lease, once per heartbeat interval."""
+        """Ping all members to renew this node's quorum lease, once per heartbeat interval."""
         if not self.is_enabled or now_ms < self._ping_at_ms:
             return
         self._ping_at_ms = now_ms + self._heartbeat_ms
@@ -233,7 +256,7 @@ class Majority:
             del self._granted_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
-        """Return the time of the next pings or the end of the wait for the first lease, whichever comes first."""
+        """Return the time at which the next pings are due or the wait for the first quorum lease ends, or None."""
         if not self.is_enabled:
             return None
         deadlines = [self._ping_at_ms] if self._member_list.others else []

@@ -25,11 +25,14 @@ from ..schema.values import Pause, TaskSpec, WorkKey
 from .pauses import ParamsMatcher, Pauses, never_matches
 
 LARGE_CLUSTER_COUNT = 16
-"""Cluster size above which members rely on heartbeats to announce changes, instead of also sending messages."""
+"""The cluster size above which members announce changes only in their heartbeats, without additional messages."""
 HEARTBEATS_PER_INTERVAL_COUNT = 25
-"""Approximate maximum number of heartbeats that a node receives per `Profile` interval, in a cluster of any size."""
+"""The approximate maximum number of heartbeats that a node receives in `Profile.heartbeat_ms`.
+
+In a larger cluster, each member sends heartbeats less often.
+"""
 _ALWAYS_HASHED_COUNT = 13
-"""Number of leading `TaskSpec` fields that every release knows."""
+"""The number of `TaskSpec` fields, counted from the first, that exist in every release and are always hashed."""
 
 
 @dataclass(slots=True)
@@ -39,12 +42,13 @@ class Member:
     Attributes:
         info: The member's name, addresses and version.
         incarnation: Shortcut for `info.incarnation`.
-        specs: The member's task table, by task name.
-        eligible_work: The kinds of job that the member may run, among those passed to `MemberList.match_workers`.
-        capacity: Number of unfinished jobs that the executor wants to hold. Set only for the local member.
+        specs: The tasks that the member defines (its *task table*), by task name.
+        eligible_work: The task names and definitions that the member may run, as computed by
+            `MemberList.match_workers`.
+        capacity: Number of unfinished jobs that the executor accepts at once. Set only for the local member.
         tasks_hash: The hash that the member reports for its task table, or 0 if the table has not arrived yet.
-        slots: Number of jobs that the member wants to hold, from its last heartbeat or else from its task table.
-        busy: Number of jobs that the member held at its last heartbeat.
+        slots: Number of jobs that the member accepts at once, from its last heartbeat or else from its task table.
+        busy: Number of jobs that were assigned to the member at its last heartbeat.
         state: ALIVE or SUSPECT. The local member becomes LEFT when it leaves.
         refute_count: How often the member has refuted a suspicion.
         join_number: Position in the order of joining, from 1, or 0 if the member has not joined yet.
@@ -96,18 +100,18 @@ class Member:
         return self.heartbeat_count > 0 and not self.has_workers
 
     def lacks_task(self, task: str) -> bool:
-        """Return whether the member's task table is known and does not contain the task."""
+        """Return whether the member is known not to define `task`. Return False while its list of tasks is unknown."""
         return self.tasks_hash != 0 and task not in self.specs
 
     @property
     def as_update(self) -> MemberUpdate:
-        """The update that describes this member to other nodes."""
+        """The gossip message entry that describes this member's state to other nodes."""
         return MemberUpdate(self.info, self.state, self.refute_count, self.join_number)
 
 
 @dataclass(slots=True)
 class DepartedMember:
-    """The tombstone of an incarnation that has died or left. See `Member` and `MemberUpdate` for the fields."""
+    """The record of a member that has died or left. `Member` and `MemberUpdate` describe the fields."""
 
     info: MemberInfo
     state: MemberState
@@ -119,7 +123,7 @@ class DepartedMember:
 
     @property
     def as_update(self) -> MemberUpdate:
-        """The update that describes this departure to other nodes."""
+        """The gossip message entry that informs other nodes that this member has died or left."""
         return MemberUpdate(self.info, self.state, self.refute_count, self.join_number, self.is_confirmed)
 
 
@@ -131,10 +135,10 @@ class MemberList:
         members: The live members by incarnation, starting with this node.
         others: The live members except this node, sorted by incarnation so that all nodes use the same order. A change
             creates a new list, so callers may remove members while they iterate.
-        departed: Tombstones by incarnation, oldest first.
+        departed: The members that have died or left, by incarnation, oldest first.
         specs: The tasks of all members together. Enqueue calls and schedules are checked against them.
         mismatch_counts: For each task, the number of members whose definition conflicts with the one in `specs`.
-        matched_work: The kinds of job for which `Member.eligible_work` is up to date.
+        matched_work: The task names and definitions for which `Member.eligible_work` is up to date.
     """
 
     def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
@@ -177,7 +181,11 @@ class MemberList:
         return None if incarnation is None else self.members[incarnation]
 
     def current_incarnation(self, incarnation: Incarnation) -> Incarnation | None:
-        """Return the incarnation under which the same process is a member now, or None if it is not a member."""
+        """Return the current incarnation of the process that had `incarnation`, or None if that process is not a
+        member.
+
+        The two incarnations differ if the process has rejoined.
+        """
         member = self.get_by_node(incarnation.node)
         return member.incarnation if member is not None and member.incarnation.boot == incarnation.boot else None
 
@@ -193,7 +201,7 @@ class MemberList:
 
     @property
     def peers(self) -> list[Member]:
-        """The other members that have finished joining. Only they can keep replicas and take over shards."""
+        """The other members that have finished joining. Only these members can store replicas and take over shards."""
         if self._peers is None:
             self._peers = [member for member in self.others if member.join_number]
         return self._peers
@@ -207,8 +215,8 @@ class MemberList:
     def is_large(self) -> bool:
         """Whether the cluster has more than `LARGE_CLUSTER_COUNT` members.
 
-        In a large cluster a node does not send each member what its next heartbeat announces anyway. Otherwise many
-        nodes that start together would spend most of their time connecting to one another.
+        In a large cluster, a node sends no separate messages about changes that its next heartbeat announces. Otherwise
+        many nodes that start together would spend most of their time connecting to one another.
         """
         return len(self.members) > LARGE_CLUSTER_COUNT
 
@@ -230,21 +238,21 @@ class MemberList:
     # --- changing -------------------------------------------------------------------------------------------------
 
     def set_local_tasks(self, specs: Iterable[TaskSpec]) -> dict[str, TaskSpec]:
-        """Replace this node's task table.
+        """Replace the list of tasks that this node can run.
 
         Returns:
-            The previous contents of `specs`.
+            The tasks of all members, by name, as they were before the change.
         """
         self.local.specs = {spec.name: spec for spec in specs}
         self.update_tasks_hash()
         return self.merge_specs()
 
     def update_tasks_hash(self) -> None:
-        """Recompute the hash that heartbeats announce, after this node's tasks or the pauses have changed."""
+        """Recompute the hash of this node's tasks and pause rules, which its heartbeats announce to other members."""
         self.local.tasks_hash = hash_task_table(self.local.specs, self.pauses.active)
 
     def merge_specs(self) -> dict[str, TaskSpec]:
-        """Rebuild `specs` from the task tables of all members.
+        """Rebuild `specs`, the tasks of the whole cluster, from the tasks that each member defines.
 
         If members define a task differently, the highest version wins. Among equal versions this node's definition
         wins, and then that of the oldest member.
@@ -283,19 +291,19 @@ class MemberList:
         return previous_specs
 
     def match_workers(self, wanted: Set[WorkKey]) -> None:
-        """Work out which members may run each kind of job, and record the result in `Member.eligible_work`.
+        """Determine which members may run each task and definition in `wanted`, and store that in
+        `Member.eligible_work`.
 
-        Three conditions narrow down the members that have the task. A condition that no member meets is skipped, so
-        that a job does not wait for ever for code that a deploy has removed.
+        The candidates are the members that define the task. Three conditions narrow them down. A condition that no
+        member meets is skipped, so that a job does not wait for ever for code that a deploy has removed.
 
-        1. The member has workers and runs the same program. If no member has that program, `unmatched_programs` reports
-           it.
-        2. Its function accepts the job's arguments.
-        3. Its `version` of the task is at least that of the job.
+        1. The member has workers, and its task comes from the same program as the job. If no member has that program,
+           the task is added to `unmatched_programs`.
+        2. The member's function accepts the job's arguments.
+        3. The member's `version` of the task is at least that of the job.
 
-        A member without workers counts for the last two: a job from new web code waits for the new workers.
-
-        The result is cached until `clear_matches` is called.
+        A member without workers can satisfy conditions 2 and 3. So a job that a newly deployed web process has enqueued
+        waits for the new workers. The result is cached until `clear_matches` is called.
         """
         for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
             task, required = work[0], parse_definition(work[1])
@@ -329,7 +337,7 @@ class MemberList:
             member.eligible_work.clear()
 
     def is_superseded(self, incarnation: Incarnation) -> bool:
-        """Return whether a later incarnation of the same node has already departed, which makes this one obsolete."""
+        """Return whether `incarnation` is obsolete, because a later incarnation of the same node has died or left."""
         return any(departed.node == incarnation.node and departed > incarnation for departed in self.departed)
 
     def clock_offset_ms(self, incarnation: Incarnation) -> int | None:
@@ -371,7 +379,7 @@ class MemberList:
         self._view_hash = self._peers = None
 
     def set_counters(self, member: Member, refute_count: int, join_number: int) -> None:
-        """Store a member's refute count and join number."""
+        """Store a member's position in the order of joining, and how often it has refuted a suspicion of being dead."""
         member.refute_count, member.join_number = refute_count, join_number
         self._view_hash = self._peers = None
 
@@ -380,19 +388,20 @@ class MemberList:
         departed = self.departed.get(incarnation)
         if departed is not None:
             return departed.state
-        # A node requeues its own runs in its journal when it stops gracefully. Any that remain were cut by a crash.
+        # A node that stops gracefully requeues its running jobs in its journal. So if jobs are still assigned to an
+        # earlier incarnation of this node, that incarnation crashed.
         return MemberState.DEAD if incarnation.node == self.local.incarnation.node else None
 
     def has_stopped_for_certain(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation left gracefully or was seen to crash, and did not just become unreachable.
 
-        If so, it has started no job that its backups do not know about.
+        If so, the backups of that incarnation know about every job that it has started.
         """
         departed = self.departed.get(incarnation)
         return departed is not None and (departed.is_confirmed or departed.state is MemberState.LEFT)
 
     def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
-        """Remove a member that has died or left, and keep a tombstone. See `MemberUpdate` for `is_confirmed`."""
+        """Move a member that has died or left to `departed`. `MemberUpdate` describes `is_confirmed`."""
         del self.members[member.incarnation]
         del self._incarnation_by_node[member.incarnation.node]
         self._rebuild_caches()
@@ -403,20 +412,20 @@ class MemberList:
         self.add_tombstone(departed)
 
     def add_tombstone(self, departed: DepartedMember) -> None:
-        """Record a departed incarnation. If there are too many tombstones, drop the oldest."""
+        """Remember that a member has died or left. If too many such members are remembered, forget the oldest."""
         self.departed.setdefault(departed.info.incarnation, departed)
         if len(self.departed) > MEMBERS_MAX_COUNT:
             del self.departed[next(iter(self.departed))]
 
     def expire_tombstones(self, before_ms: int) -> None:
-        """Drop the tombstones of members that departed before the given time."""
+        """Forget the members that died or left before the given time."""
         for incarnation in [
             incarnation for incarnation, departed in self.departed.items() if departed.since_ms < before_ms
         ]:
             del self.departed[incarnation]
 
     def reset_after_rejoin(self) -> None:
-        """Switch the local member to its next incarnation."""
+        """Give this node its next incarnation in the member list, because it is rejoining the cluster."""
         local = self.local
         node, boot, rejoin_count = local.incarnation
         del self.members[local.incarnation]
@@ -441,15 +450,15 @@ class MemberList:
                 f"{list(self.members)}"
             )
         if any(incarnation in self.members for incarnation in self.departed):
-            raise Bug("a member is both live and departed")
+            raise Bug("a member is listed both as live and as dead or left")
         if len(self.members) > MEMBERS_MAX_COUNT or len(self.departed) > MEMBERS_MAX_COUNT:
             raise Bug("the member list is too large")
 
 
 def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
-    """Return whether two specs have different options or belong to different programs.
+    """Return whether two definitions of a task conflict: they have different options or come from different programs.
 
-    A difference in code or version alone is normal during a deploy, and is not a conflict.
+    A difference only in code or version is normal during a deploy, and is not a conflict.
     """
     if first == second:
         return False
@@ -468,9 +477,9 @@ def heartbeat_scale(member_count: int) -> int:
 
 
 def hash_task_table(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
-    """Return a non-zero hash of a task table and the active pauses.
+    """Return a non-zero hash of a member's task definitions and the active pause rules.
 
-    Members of different releases compare this hash, and keep requesting a table whose hash differs from theirs. The
+    Members of different releases compare this hash, and keep requesting a member's tasks while the hashes differ. The
     hashed text must therefore stay the same from release to release. It contains the field names of `TaskSpec` and the
     reprs of `LimitSpec` and `UniqueRule`.
     """

@@ -1,10 +1,11 @@
-"""Pauses: rules that keep accepted jobs from starting anywhere in the cluster.
+"""Pause rules, which keep the accepted jobs of a task from starting anywhere in the cluster.
 
-Every member stores all pauses and applies them to its own shards, so pauses need no coordinator and no failover. A
-member that is asked to pause or resume a task sends the update to all others at once. Pauses travel with the task table
-and are part of its hash, so the heartbeats of a member reveal that it has missed an update.
+Every member stores all pause rules and applies them to its own shards, so the rules need no coordinator and no
+failover. A member that is asked to pause or resume a task sends the update to all other members at once. The rules are
+sent together with the member's list of tasks, and are part of that list's hash. So the heartbeats of a member reveal
+whether it has missed an update.
 
-The store holds the latest update for each task and argument filter, up to `PAUSES_MAX_COUNT`.
+A member stores the latest update for each task and argument filter, up to `PAUSES_MAX_COUNT` updates.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.values import Pause
 
 ParamsMatcher = Callable[[bytes, bytes], bool]
-"""A function that returns whether a job's encoded arguments contain all the names and values of a pause's filter."""
+"""A function that returns whether a job's encoded arguments contain all names and values of a pause rule's filter."""
 
 
 def never_matches(params: bytes, where: bytes) -> bool:
-    """Match no job. This is the default for an engine that cannot decode arguments."""
+    """Return False for every job. This is the default `ParamsMatcher` of an engine that cannot decode arguments."""
     return False
 
 
 class Pauses:
-    """The pauses that this node knows.
+    """The pause rules that this node knows. A pause rule keeps some or all jobs of a task from starting.
 
     Attributes:
         tasks: Names of the tasks that are paused completely. The set is updated in place, so callers may keep it.
         wall_clock_offset_ms: Wall clock minus engine clock.
-        has_changed: Whether the active pauses have changed. The caller resets it after handling the change.
+        has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
 
     def __init__(self, matches: ParamsMatcher = never_matches) -> None:
@@ -43,12 +44,12 @@ class Pauses:
 
     @property
     def known(self) -> list[Pause]:
-        """All stored pauses, including lifted ones, for sending to other members."""
+        """All stored pause rules, including those whose jobs were resumed. This list is sent to other members."""
         return list(self._latest.values())
 
     @property
     def active(self) -> list[Pause]:
-        """The pauses that are in effect, sorted by task."""
+        """The pause rules that are in effect, sorted by task."""
         return sorted(
             (pause for pause in self._latest.values() if not pause.is_lifted),
             key=lambda pause: (pause.task, pause.where),
@@ -59,17 +60,22 @@ class Pauses:
         return now_ms + self.wall_clock_offset_ms
 
     def lacks_capacity_for(self, pause: Pause) -> bool:
-        """Return whether the pause is new and the store is full."""
+        """Return whether `pause` cannot be stored, because it is a new rule and the maximum number of
+        rules is reached.
+        """
         return len(self._latest) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._latest
 
     def make_update(self, task: str, where: bytes, duration_ms: int, now_ms: int, *, lifted: bool) -> Pause:
-        """Create an update that pauses or resumes jobs, with a timestamp later than all earlier updates for them."""
+        """Create a rule that pauses the jobs of `task` that match `where`, or resumes them if `lifted` is true.
+
+        The rule's timestamp is later than that of every known rule for the same jobs, so the new rule takes precedence.
+        """
         previous, wall_ms = self._latest.get((task, where)), self.wall_clock_ms(now_ms)
         at_ms = wall_ms if previous is None else max(wall_ms, previous.at_ms + 1)
         return Pause(task, where, at_ms, wall_ms + duration_ms if duration_ms else 0, lifted)
 
     def merge(self, updates: Iterable[Pause], now_ms: int) -> None:
-        """Merge pause updates into the store. For the same task and filter, the later wall-clock timestamp wins."""
+        """Store pause rules. Of two rules for the same task and filter, the rule with the later timestamp is kept."""
         wall_ms = self.wall_clock_ms(now_ms)
         for pause in updates:
             previous = self._latest.get((pause.task, pause.where))
@@ -81,7 +87,7 @@ class Pauses:
                 self._rebuild_index()
 
     def tick(self, now_ms: int) -> None:
-        """Remove pauses that have expired, and pauses that were lifted long ago."""
+        """Remove the pause rules that have expired, and the rules whose jobs were resumed long ago."""
         wall_ms = self.wall_clock_ms(now_ms)
         for key, pause in list(self._latest.items()):
             # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
@@ -92,7 +98,7 @@ class Pauses:
                 self._rebuild_index()
 
     def deadline_ms(self) -> int | None:
-        """Return the engine time at which the next pause expires, or None."""
+        """Return the time, on the engine's clock, at which the next pause rule expires, or None."""
         end_times_ms = [pause.until_ms for pause in self._latest.values() if pause.until_ms and not pause.is_lifted]
         return min(end_times_ms) - self.wall_clock_offset_ms if end_times_ms else None
 
@@ -108,10 +114,10 @@ class Pauses:
 
     @property
     def partial_pauses(self) -> tuple[Callable[[str, bytes], bool] | None, set[str]]:
-        """The pauses that affect only jobs with certain arguments.
+        """The pause rules that affect only jobs with certain arguments, as a pair (predicate, affected task names).
 
-        The value is a pair: a function of task name and arguments that returns whether a job is paused (None if there
-        are no such pauses), and the names of the affected tasks.
+        The predicate takes a task name and encoded arguments, and returns whether such a job is paused. It is None if
+        there are no such rules.
         """
         return (self._is_job_paused if self._filters_by_task else None), set(self._filters_by_task)
 

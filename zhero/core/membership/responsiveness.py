@@ -3,7 +3,7 @@
 Heartbeats use their own socket and thread, so they do not prove that a member's inbox works. A firewall that blocks one
 port or one direction has this effect. The member is reported and not declared dead, because it is still running jobs.
 
-State: member -> the message that it has not acknowledged. Bound: one entry per member.
+The module stores one entry per member: the oldest message that the member has not acknowledged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from .link import RESEND_MAX_FACTOR, Link
 from .member_list import Member, MemberList
 
 UNRESPONSIVE_FACTOR = RESEND_MAX_FACTOR + 2
-"""Timeout as a multiple of `resend_ms`: long enough for the link to resend after a network partition has healed."""
+"""How long a member may leave a message unacknowledged before it is reported, as a multiple of `resend_ms`.
+
+The time is long enough for the message to be sent again after a network partition has ended.
+"""
 
 
 @dataclass(slots=True)
@@ -40,7 +43,7 @@ class Responsiveness:
         self._unacked: dict[Incarnation, _UnackedMessage] = {}
 
     def handle_heartbeat(self, member: Member, interval_ms: int) -> None:
-        """Check a member whose heartbeat has just arrived."""
+        """Check whether a member whose heartbeat has just arrived is also acknowledging this node's messages."""
         number, unacked = self._link.oldest_unacked(member.incarnation), self._unacked.get(member.incarnation)
         if unacked is None or unacked.number != number:
             if unacked is not None:

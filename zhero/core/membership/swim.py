@@ -41,16 +41,21 @@ from .majority import Majority
 from .member_list import DepartedMember, Member, MemberList
 
 CONFIRMATION_COUNT = 2
-"""Number of confirmations from other members at which a suspicion has its shortest timeout."""
+"""Number of other members that must confirm a suspicion for the suspect to be declared dead in the shortest time."""
 HEALTH_SCORE_MAX = 7
-"""The worst health score. This node multiplies its timeouts by its score plus one."""
+"""The highest value of the score that measures how slow this node itself is.
+
+The node multiplies its failure detection timeouts by the score plus one.
+"""
 TOMBSTONE_SWEEP_INTERVAL_MS = 60_000
 RECONNECT_INTERVAL_MS = 2_000
 
 
 @dataclass(slots=True)
 class _Suspicion:
-    """The suspicion of one member: when it began, who reported it first, and who has confirmed it."""
+    """The suspicion that one member is dead: when it began, which member reported it first, and which have confirmed
+    it.
+    """
 
     since_ms: int
     first_reporter: Incarnation
@@ -62,7 +67,7 @@ class Swim:
     """Applies and spreads updates about the state of members, including this node.
 
     Args:
-        on_rejoined: Called with the previous incarnation when this node has rejoined as a new one.
+        on_rejoined: Called with the previous incarnation when this node has rejoined under a new incarnation.
     """
 
     def __init__(
@@ -100,7 +105,9 @@ class Swim:
 
     @property
     def lasting_suspects(self) -> list[Member]:
-        """The suspects that cannot be declared dead because this node has no quorum lease."""
+        """The members that are suspected to be dead, but that this node cannot declare dead because it lacks a
+        majority.
+        """
         if not self._suspicions or self._majority.has_lease:
             return []
         return [
@@ -114,19 +121,22 @@ class Swim:
 
     @property
     def silence_ms(self) -> int:
-        """The time without any message after which a member is checked."""
+        """How long a member may send nothing before this node checks whether it is alive."""
         return self._profile.silence_ms * self._member_list.heartbeat_scale * self.timeout_factor
 
     def record_tick(self, *, is_late: bool) -> None:
-        """Record whether a tick was late. A node whose ticks are often late also reads messages late."""
+        """Record whether this node's periodic timer fired late.
+
+        A node whose timers are often late also reads messages late.
+        """
         self._lateness = min(HEALTH_SCORE_MAX, self._lateness + 1) if is_late else max(0, self._lateness - 1)
 
     def worsen_health(self) -> None:
-        """Raise the health score after a sign that this node is slow."""
+        """Lengthen this node's failure detection timeouts, after a sign that this node itself is slow."""
         self.health_score = min(HEALTH_SCORE_MAX, self.health_score + 1)
 
     def improve_health(self) -> None:
-        """Lower the health score after a reply that arrived in time."""
+        """Shorten this node's failure detection timeouts again, after a ping was answered in time."""
         self.health_score = max(0, self.health_score - 1)
 
     # --- gossip -------------------------------------------------------------------------------------------------------
@@ -140,7 +150,10 @@ class Swim:
         self.apply_updates(sender, message.updates, now_ms)
 
     def apply_updates(self, sender: Incarnation, updates: list[MemberUpdate], now_ms: int) -> None:
-        """Apply the sender's updates, and reply with corrections for members that are known to have departed."""
+        """Apply the member states that `sender` reports.
+
+        If the sender lists a member as live that has died or left, reply with a correction.
+        """
         corrections: list[MemberUpdate] = []
         for gossip in updates:
             if not is_valid_member_update(gossip):
@@ -201,14 +214,15 @@ class Swim:
             self.declare_dead(member, DeathCause.REPORTED, now_ms, is_confirmed=update.is_confirmed)
 
     def _was_seen_recently(self, member: Member, now_ms: int) -> bool:
-        """Return whether the member was seen within the silence timeout."""
+        """Return whether the member has shown a sign of life within the last `silence_ms`."""
         return now_ms - member.last_seen_at_ms < self.silence_ms
 
     def _forward_suspicion(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
-        """Forward a suspicion to the suspect, so that it can refute it even if the reporter cannot reach it.
+        """Inform `member` that another node suspects it of being dead, so that the member can refute the suspicion.
 
-        This node does not adopt the suspicion. Otherwise each member list exchange would spread it again, without end
-        when many slow nodes start together.
+        The node that reported the suspicion may be unable to reach the member. This node does not adopt the suspicion.
+        Otherwise each exchange of member lists would spread the suspicion again, without end when many slow nodes start
+        together.
         """
         if (
             now_ms - self._forwarded_at_ms.get(member.incarnation, -self._profile.heartbeat_ms)
@@ -234,7 +248,7 @@ class Swim:
             self.rejoin(now_ms)
 
     def rejoin(self, now_ms: int) -> None:
-        """Start this node's next incarnation, after other members have declared the current one dead."""
+        """Rejoin the cluster under a new incarnation, because other members have declared this node dead."""
         previous = self.local_incarnation
         self._member_list.reset_after_rejoin()
         self._link.reset_after_rejoin(self.local_incarnation)
@@ -284,13 +298,13 @@ class Swim:
         self._outbox.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, member.as_update]))
 
     def clear_suspicion(self, member: Member) -> None:
-        """Mark a suspect as alive again."""
+        """Mark a member that was suspected to be dead as alive again."""
         if self._suspicions.pop(member.incarnation, None) is not None:
             member.state = MemberState.ALIVE
             self._outbox.emit(SuspicionCleared(member.info))
 
     def declare_dead(self, member: Member, cause: DeathCause, now_ms: int, *, is_confirmed: bool | None = None) -> None:
-        """Remove a member as dead, and broadcast that unless another member reported it.
+        """Declare a member dead and remove it. Inform all members, unless another member reported the death.
 
         Args:
             is_confirmed: See `MemberUpdate`. If None, it is derived from the cause.
@@ -341,7 +355,7 @@ class Swim:
             self._sweep_at_ms = now_ms + TOMBSTONE_SWEEP_INTERVAL_MS
 
     def leave(self) -> None:
-        """Broadcast the leave message. Later updates about this incarnation are ignored."""
+        """Notify all members that this node is leaving. Afterwards, ignore what they report about this node's state."""
         if not self.has_left:
             self.has_left = True
             self._member_list.local.state = MemberState.LEFT
@@ -365,7 +379,7 @@ class Swim:
         return suspicion.since_ms + round(timeout_ms)
 
     def extend_suspicions(self, duration_ms: int) -> None:
-        """Extend all suspicion timeouts after a pause of the local process."""
+        """Postpone declaring suspected members dead by `duration_ms`, because this process itself was stalled."""
         for suspicion in self._suspicions.values():
             suspicion.since_ms += duration_ms
 
@@ -382,13 +396,19 @@ class Swim:
             self._sweep_at_ms = now_ms + TOMBSTONE_SWEEP_INTERVAL_MS if self._member_list.departed else None
 
     def _find_expired_suspect(self, now_ms: int) -> Incarnation | None:
-        """Return a suspect whose timeout has passed. A node without a quorum lease declares no member dead."""
+        """Return a suspected member that must now be declared dead, or None.
+
+        A node that cannot reach a required majority declares no member dead.
+        """
         if not self._majority.has_lease:
             return None
         return next((suspect for suspect in self._suspicions if self._dead_at_ms(suspect) <= now_ms), None)
 
     def _suspects_to_reconnect(self, now_ms: int) -> list[Incarnation]:
-        """Return the expired suspects that are due for a reconnect while this node has no quorum lease."""
+        """Return the suspected members to which this node should reconnect now.
+
+        This applies only while the node lacks a required majority, and so cannot declare these members dead.
+        """
         return [
             incarnation
             for incarnation in self._suspicions
@@ -401,7 +421,10 @@ class Swim:
         )
 
     def _reconnect(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Replace the connection to a suspect, because TCP retries a long-broken connection less and less often."""
+        """Close and reopen the connection to a member that is suspected to be dead.
+
+        TCP retries a broken connection less and less often, so a new connection notices the end of a partition sooner.
+        """
         member = self._member_list.get(incarnation)
         assert member is not None
         self._suspicions[incarnation].reconnected_at_ms = now_ms
