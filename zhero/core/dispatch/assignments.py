@@ -1,8 +1,8 @@
 """The jobs that this node runs as a worker, for its own shards and for other primaries.
 
-An *assignment* lasts until its run ends, and never times out. The worker then sends a report to the primary, and keeps
-the report until the primary acknowledges that it is committed. When a shard moves to another primary, its assignments
-and unacknowledged reports move with it.
+An *assignment* lasts until its run ends, and never times out. The worker then sends a *report*, which contains the
+result, to the primary. The worker keeps the report until the primary acknowledges that the result is committed. When a
+shard moves to another primary, its assignments and unacknowledged reports move with it.
 
 The number of assignments is bounded by the capacity of the executor.
 """
@@ -41,11 +41,11 @@ from .shard_moves import ShardMoves
 from .start_gate import StartGate
 
 UNACKED_MAX_COUNT = 100_000
-"""Number of unacknowledged reports above which those for primaries that are no longer members are dropped."""
+"""Number of unacknowledged job results above which a worker drops the results for primaries that are gone."""
 FENCED_MAX_COUNT = 10_000
-"""Maximum number of fenced shards that are remembered."""
+"""Maximum number of shards that a worker remembers as being taken over. It rejects new jobs from these shards."""
 REJECTED_MAX_COUNT = 10_000
-"""Maximum number of rejected jobs that are remembered."""
+"""Maximum number of jobs that a worker remembers having returned to their primary without starting them."""
 ASSIGNMENTS_PER_MESSAGE = 500
 
 
@@ -54,8 +54,8 @@ class Assignment:
     """A job that is assigned to this node.
 
     Attributes:
-        shard_id: The shard of the job, or None if the run was abandoned and no primary needs its report.
-        report: The report of the finished run, kept until the primary acknowledges it.
+        shard_id: The shard of the job, or None if the run was abandoned and no primary needs its result.
+        report: The result of the finished run. It is kept until the primary acknowledges it.
         started_as_attempt: The attempt number that the executor knows, if the job was assigned again while it was
             running. Otherwise 0.
         is_orphaned: Whether this node has declared the primary dead and no other node has taken over yet.
@@ -72,7 +72,7 @@ class Assignment:
 
 
 class Assignments:
-    """The jobs that are assigned to this node, and the reports that their primaries have not acknowledged.
+    """The jobs that are assigned to this node as a worker, and the results that their primaries have not acknowledged.
 
     Args:
         shards: The shards of which this node is the primary.
@@ -80,7 +80,7 @@ class Assignments:
 
     Attributes:
         moves: The shards that are known to have moved to other primaries.
-        flow_control: The windows of the primaries that assign jobs to this node.
+        flow_control: Decides how many jobs each primary may assign to this node.
     """
 
     def __init__(
@@ -128,7 +128,8 @@ class Assignments:
         return bool(self.flow_control.waiting)
 
     def process_pending(self, has_local_work: bool) -> None:
-        """Send pending reports, start queued runs, and offer free slots to waiting primaries.
+        """Send job results to the primaries, start the jobs that were queued, and offer free slots to waiting
+        primaries.
 
         `has_local_work` is true if jobs of this node's own shards also compete for the slots.
         """
@@ -163,7 +164,7 @@ class Assignments:
     # --- accepting jobs -----------------------------------------------------------------------------------------------
 
     def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
-        """Accept and start runs from one of this node's own shards."""
+        """Accept and start jobs that this node has assigned to itself, from a shard of which it is the primary."""
         in_flight = self._in_flight
         self.flow_control.add_count(shard_id.primary, len(runs))
         to_start: list[Run] = []
@@ -178,7 +179,11 @@ class Assignments:
         self._outbox.start(to_start)
 
     def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
-        """Add an already counted assignment. Append its run to `to_start`, or queue it behind an earlier run."""
+        """Store an assignment, and append its run to `to_start`.
+
+        If an earlier run of the same job is still in progress, the new run is queued instead. The caller must already
+        have counted the assignment in `flow_control`.
+        """
         run = assignment.run
         if run.number:
             task = run.header.task
@@ -191,7 +196,10 @@ class Assignments:
             to_start.append(run)
 
     def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
-        """Accept jobs from another primary, and return those that this node cannot run or has no capacity for."""
+        """Accept jobs that another node assigns to this node.
+
+        Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
+        """
         shard_id = message.shard_id
         if shard_id.primary != sender:
             return
@@ -234,10 +242,10 @@ class Assignments:
             flow_control.waiting[sender] = None
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
-        """Remember that the `returned` jobs never started here.
+        """Remember that the jobs in `returned` were sent back to their primary without being started.
 
-        A primary that is handing off its shard may miss `ReturnJobs`. `handle_check` then repeats it to the next
-        primary.
+        A primary that is handing off its shard may miss the `ReturnJobs` message. `handle_check` then sends the message
+        again, to the next primary.
         """
         returned = set(returned)
         # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
@@ -246,16 +254,18 @@ class Assignments:
             del self._rejected[next(iter(self._rejected))]
 
     def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Return those of `jobs` that this node rejected and certainly never started, and forget them."""
+        """Return those `jobs` that this node sent back without starting them, and stop remembering these jobs."""
         rejected = [job for job in jobs if job in self._rejected]
         for job in rejected:
             del self._rejected[job]
         return rejected
 
     def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
-        """Let a run that is already in progress count as the new assignment `run`, and return whether it does.
+        """Try to use a run of the job that is already in progress for the new assignment `run`, instead of starting
+        again.
 
         This is allowed if the earlier assignment came from the same shard, from this node, or from a former member.
+        Return whether the existing run is used.
         """
         assignment = self._in_flight.get(run.job)
         old = None if assignment is None else assignment.shard_id
@@ -279,7 +289,10 @@ class Assignments:
     # --- running and finishing ----------------------------------------------------------------------------------------
 
     def handle_started(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Record that the executor has started `jobs`. Return the local ones, and queue messages for the others."""
+        """Record that the executor has started `jobs`, and return those jobs of which this node is the primary.
+
+        For the other jobs, a notification to their primary is queued.
+        """
         local: list[JobId] = []
         for job in jobs:
             assignment = self._in_flight.get(job)
@@ -294,7 +307,10 @@ class Assignments:
         return local
 
     def handle_progress(self, updates: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
-        """Handle progress from the executor. Return the updates for local jobs, and queue messages for the others."""
+        """Handle the progress of running jobs, and return the updates for the jobs of which this node is the primary.
+
+        The other updates are queued for sending to their primaries.
+        """
         local: dict[JobId, Progress] = {}
         for job, progress in updates.items():
             assignment = self._in_flight.get(job)
@@ -308,10 +324,12 @@ class Assignments:
         return local
 
     def handle_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
-        """Handle the executor's reports of finished runs, and queue those for other primaries to be sent.
+        """Handle the results of jobs that the executor has finished.
+
+        Results for other primaries are queued for sending.
 
         Returns:
-            The reports for this node's own shards, by shard, and the reports that no primary is waiting for.
+            The results for this node's own shards, by shard, and the results that no primary is waiting for.
         """
         local: dict[ShardId, list[RunReport]] = {}
         unknown: list[RunReport] = []
@@ -361,7 +379,7 @@ class Assignments:
         return local, unknown
 
     def _start_queued(self, job: JobId) -> None:
-        """Start the queued run of a job whose earlier run has ended, unless this node lacks a majority."""
+        """Start a job that was queued until its earlier run had ended. Do nothing while this node lacks a majority."""
         if self._majority.has_lease:
             assignment = self._in_flight[job] = self._queued.pop(job)
             self._outbox.start([assignment.run])
@@ -371,7 +389,7 @@ class Assignments:
             self.flow_control.add_count(assignment.shard_id.primary, -1)
 
     def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked) -> None:
-        """Drop the reports that the primary has committed."""
+        """Drop the stored job results that the primary has confirmed as committed."""
         unacked = self._unacked
         shard_id: ShardId | None = message.shard_id
         for job in message.jobs:
@@ -381,7 +399,10 @@ class Assignments:
                 del unacked[job]
 
     def handle_recall(self, sender: Incarnation, message: RecallJobs) -> None:
-        """Stop the listed runs, or return them if they are still queued. Finished runs are reported as usual."""
+        """Stop the jobs that the primary has recalled. A job that is still queued is sent back to the primary.
+
+        The result of a job that has already finished is reported as usual.
+        """
         for job in message.jobs:
             queued = self._queued.get(job)
             if queued is not None and queued.shard_id == message.shard_id:
@@ -396,20 +417,26 @@ class Assignments:
                 self.start_gate.stop(job)
 
     def handle_runs_obsolete(self, sender: Incarnation, message: RunsObsolete) -> None:
-        """Abandon runs that their primary no longer needs, because it declared this node dead or reassigned them."""
+        """Stop running jobs whose results the primary no longer needs.
+
+        This happens if the primary has declared this node dead, or has reassigned the jobs.
+        """
         for job in message.jobs:
             assignment = self._in_flight.get(job)
             if assignment is not None and assignment.shard_id == message.shard_id:
                 self._abandon(assignment)
 
     def _abandon(self, assignment: Assignment) -> None:
-        """Stop a run, and discard its report when it arrives."""
+        """Stop a running job, and discard its result when the executor reports it."""
         self._decrease_count(assignment)
         assignment.shard_id = None
         self.start_gate.stop(assignment.run.job)
 
     def handle_cannot_stop(self, job: JobId) -> bool:
-        """Handle a run that the executor cannot stop. Return True for a local job, and notify the primary otherwise."""
+        """Record that the executor cannot stop `job`. Return whether this node is the job's primary.
+
+        If another node is the primary, that node is notified.
+        """
         assignment = self._in_flight.get(job)
         if assignment is not None:
             assignment.is_unstoppable = True
@@ -421,7 +448,10 @@ class Assignments:
         return False
 
     def handle_check(self, sender: Incarnation, message: CheckAssignments) -> None:
-        """Reply to a primary that asks about old assignments: resend reports, and list the jobs that are not here."""
+        """Reply to a primary that asks whether this worker still has certain jobs.
+
+        The results of finished jobs are sent again, and the jobs that this worker does not have are listed as missing.
+        """
         missing: list[JobId] = []
         for job in message.jobs:
             unacked = self._unacked.get(job)
@@ -438,20 +468,26 @@ class Assignments:
             self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
-        """Return whether this node has an assignment or an unacknowledged report for `job` from this shard."""
+        """Return whether `job` is assigned to this node by the given shard, or has a result that is not acknowledged
+        yet.
+        """
         return any(
             (assignment := table.get(job)) is not None and assignment.shard_id == shard_id
             for table in (self._in_flight, self._queued, self._unacked)
         )
 
     def resume_shard(self, shard_id: ShardId) -> None:
-        """Note that this node is the active primary of a shard again, so that it applies the reports kept for it."""
+        """Record that this node serves one of its shards again, so that the job results kept for that shard are
+        applied.
+        """
         self._newly_local.add(shard_id)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def list_for_shard(self, shard_id: ShardId) -> list[ActiveAssignment]:
-        """Return the assignments from a shard, including finished ones whose report is not acknowledged."""
+        """Return the jobs that a shard has assigned to this node, including finished jobs with an unacknowledged
+        result.
+        """
         assignments: list[ActiveAssignment] = []
         for table in (self._in_flight, self._queued, self._unacked):
             for assignment in table.values():
@@ -462,10 +498,10 @@ class Assignments:
     def answer_recovery_query(
         self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
     ) -> None:
-        """Send the assignments from a shard to the node that is taking it over, and fence the shard.
+        """Send the jobs that a shard has assigned to this node to the member `to`, which is taking the shard over.
 
-        Later assignments from a fenced shard are rejected. `successor` and `has_replica` are sent as the fields `into`
-        and `has_replica` of `ActiveAssignments`.
+        From now on, this node rejects new jobs from that shard. `successor` and `has_replica` are sent as the fields
+        `into` and `has_replica` of `ActiveAssignments`.
         """
         assignments = self.list_for_shard(shard_id)
         self._fenced[shard_id] = to
@@ -486,7 +522,7 @@ class Assignments:
             )
 
     def unfence(self, shard_id: ShardId, requester: Incarnation) -> None:
-        """Accept assignments from a shard again, because `requester` has cancelled its takeover."""
+        """Accept jobs from a shard again, because `requester` has cancelled its takeover of the shard."""
         fenced_by = self._fenced.get(shard_id)
         if fenced_by is not None and fenced_by.node == requester.node:
             del self._fenced[shard_id]
@@ -500,7 +536,7 @@ class Assignments:
                 self._reports[shard_id] = finished
 
     def handle_shard_moved(self, message: ShardMoved) -> None:
-        """Move the assignments of a shard to its new primary, and send the unacknowledged reports there."""
+        """Attach this node's jobs from a moved shard to the new primary, and send it the unacknowledged job results."""
         source = message.shard_id
         destination = self.moves.record(source, message.into, is_partial=message.more)
         for table in (self._in_flight, self._queued):
@@ -523,9 +559,10 @@ class Assignments:
                     self._reports.setdefault(destination, []).append(assignment.report)
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
-        """Remove and return the unacknowledged reports for the shards that have just become local.
+        """Remove and return the unacknowledged job results for the shards of which this node has just become the
+        primary.
 
-        If such a shard is already being handed off again, its reports stay here and follow it to the next primary.
+        If such a shard is already being handed off again, its results are kept for the next primary.
         """
         shard_ids, self._newly_local = (
             {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
@@ -539,7 +576,9 @@ class Assignments:
         return reports
 
     def forget_primary(self, primary: Incarnation, new: Incarnation | None) -> None:
-        """Remove the window and the fences of a member that is gone. Its assignments wait for the next primary.
+        """Drop the flow control state of a member that is gone, and cancel the takeovers that the member had begun.
+
+        The jobs that the member assigned to this node continue, and their results go to the next primary.
 
         Args:
             new: The new incarnation of the member if it has rejoined, or None if it was declared dead or has left.
@@ -557,9 +596,9 @@ class Assignments:
     def reset_after_rejoin(self, old: Incarnation) -> None:
         """Resynchronize with the primaries after this node has rejoined with a new incarnation.
 
-        Some primaries have declared this node dead and reassigned its jobs, and others have not. Started runs continue
-        and are announced again, until their primary replies `RunsObsolete`. Finished runs are reported again. Runs that
-        have not started are dropped, because they may have been assigned to another worker.
+        Some primaries may have declared this node dead and reassigned its jobs. Running jobs are reported as started
+        again, and continue unless their primary replies `RunsObsolete`. The results of finished jobs are sent again.
+        Jobs that have not started are dropped, because they may have been assigned to another worker.
         """
         self._reports.clear()
         self._started.clear()
@@ -598,7 +637,7 @@ class Assignments:
         self.flow_control.cancel_offers()
 
     def interrupt_all(self) -> None:
-        """Stop every run so that its job can continue on another node, and start no more."""
+        """Interrupt all running jobs so that they can continue on another node, and start no further jobs."""
         self.close()
         unstarted = [*self._queued.values(), *[self._in_flight.pop(job) for job in self.start_gate.drop_all()]]
         for assignment in unstarted:  # the primary requeues these when this node has left
@@ -609,12 +648,12 @@ class Assignments:
 
     @property
     def has_stoppable_runs(self) -> bool:
-        """Whether the executor still holds a run that it can interrupt."""
+        """Whether the executor still has an unfinished job that it can interrupt."""
         return not all(assignment.is_unstoppable for assignment in self._in_flight.values())
 
     @property
     def is_busy(self) -> bool:
-        """Whether this node has an assignment, or a report that a current member has yet to acknowledge."""
+        """Whether this node has an assigned job, or a job result that a live primary has not acknowledged yet."""
         return bool(self._in_flight or self._queued) or any(
             assignment.shard_id is not None and assignment.shard_id.primary in self._member_list
             for assignment in self._unacked.values()
@@ -624,7 +663,7 @@ class Assignments:
         """Check the invariants of the assignments.
 
         Raises:
-            Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
+            Bug: Assigned jobs are miscounted, or there is pending work that the engine would never process.
         """
         flow_control = self.flow_control
         pending = (
@@ -637,7 +676,7 @@ class Assignments:
             flow_control.throttled,
         )
         if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):
-            raise Bug(f"assignments have pending work that is not flagged: {pending}")
+            raise Bug(f"the worker has pending work, but `pending_work.assignments` is not set: {pending}")
         counts: dict[Incarnation, int] = {}
         for table in (self._in_flight, self._queued):
             for assignment in table.values():

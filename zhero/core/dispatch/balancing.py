@@ -5,8 +5,8 @@ time is next. Jobs are therefore shared in proportion to slots, whatever the ord
 without free capacity keeps its turn.
 
 A node completes local jobs faster than remote ones, so it would run almost all of a burst of short jobs itself. To
-prevent this, no worker may lead a responsive worker by more than `LEAD_MAX_COUNT` jobs per slot. The dispatcher does
-not wait for a worker that stays busy for longer than `RESPONSIVE_MS`.
+prevent this, no worker may get more than `LEAD_MAX_COUNT` jobs per slot ahead of another worker that responds quickly.
+The dispatcher does not wait for a worker that stays busy for longer than `RESPONSIVE_MS`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from ..lazy_dataclass import dataclass
 from ..schema.members import Incarnation
 
 STRIDE = 1_000_000
-"""The virtual time that one assignment costs a worker with one slot."""
+"""The cost of one job in load balancing. Each assignment adds `STRIDE / slots` to the worker's `virtual_time`."""
 RESPONSIVE_MS = 50
-"""Time after an assignment or a reply during which a worker counts as responsive, so that others wait for it."""
+"""How long the dispatcher waits for a busy worker, so that the worker gets its fair share of jobs.
+
+The time counts from the worker's last assignment or reply.
+"""
 LEAD_MAX_COUNT = 4
 
 
@@ -30,10 +33,10 @@ class WorkerState:
     Attributes:
         virtual_time: The work assigned so far, relative to the worker's slots. The lowest value is served next.
         window: How many jobs the worker accepts from this primary at once, or None for as many as it has slots.
-        is_notified: Whether `WorkAvailable` was sent to the worker since its last window update.
+        is_notified: Whether `WorkAvailable` was sent to the worker since the worker last updated `window`.
         has_offered: Whether the worker has offered slots and is waiting for a reply.
-        responsive_until_ms: The time until which the worker counts as responsive.
-        reverses_shards: Whether the worker's next jobs are taken from the delayed shard first.
+        responsive_until_ms: The time until which the dispatcher waits for this worker to take its share of jobs.
+        reverses_shards: Whether the worker's next jobs come from the delayed queue first, and not from the local queue.
     """
 
     virtual_time: int
@@ -45,14 +48,17 @@ class WorkerState:
 
 
 class WorkerStates(dict[Incarnation, WorkerState]):
-    """The state of each worker. Looking up an unknown worker adds it with the lowest current virtual time."""
+    """The load balancing state of each worker.
+
+    Looking up an unknown worker adds it, with the same `virtual_time` as the least loaded worker.
+    """
 
     def __missing__(self, worker: Incarnation) -> WorkerState:
         state = self[worker] = WorkerState(min((other.virtual_time for other in self.values()), default=0))
         return state
 
     def next_worker(self, candidates: Iterable[Incarnation]) -> Incarnation:
-        """Return the candidate with the lowest virtual time. There must be at least one candidate."""
+        """Return the candidate that has received the fewest jobs per slot. `candidates` must not be empty."""
         first, *others = candidates
         for worker in others:
             if (self[worker].virtual_time, worker) < (self[first].virtual_time, first):
@@ -62,7 +68,9 @@ class WorkerStates(dict[Incarnation, WorkerState]):
     def lagging_workers(
         self, worker: Incarnation, with_capacity: Container[Incarnation], now_ms: int
     ) -> list[Incarnation]:
-        """Return the responsive workers without free capacity that are too far behind `worker`."""
+        """Return the busy workers that have received far fewer jobs per slot than `worker`, and may be
+        free again soon.
+        """
         threshold = self[worker].virtual_time - LEAD_MAX_COUNT * STRIDE
         behind: list[Incarnation] = []
         for other, state in self.items():
@@ -71,7 +79,10 @@ class WorkerStates(dict[Incarnation, WorkerState]):
         return behind
 
     def limit_lag(self) -> None:
-        """Cap how far any worker is behind, so that one that was busy for long does not get all the turns it missed."""
+        """Limit how far a worker can fall behind the others in load balancing.
+
+        Otherwise a worker that was busy for a long time would afterwards get all the jobs that it missed.
+        """
         states, maximum = self.values(), 0
         for state in states:
             if state.virtual_time > maximum:

@@ -1,8 +1,8 @@
 """Computation of the times at which cron tasks are due.
 
 The core knows nothing about months or time zones. The runtime gives it a function that evaluates cron expressions
-(`NextCronTime`), and the offset between the wall clock and the engine clock. The offset can jump. Only the owner
-evaluates expressions: replicas and journals store the results.
+(`NextCronTime`), and the offset between the wall clock and the engine clock. The offset can jump. Only the owner of the
+delayed queue evaluates expressions: replicas and journals store the results.
 
 The next time is always computed from the previous cron time, not from the current time. When daylight saving time ends
 and an hour repeats, "the next 01:30" could otherwise be 45 minutes in the past. `CLOCK_ROLLBACK_MAX_MS` defines the one
@@ -25,17 +25,20 @@ naming what is missing, if this process cannot evaluate the expression.
 """
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
-"""Largest backward step of the wall clock after which no occurrence is repeated.
+"""If the wall clock is set back by at most this much, cron tasks do not repeat the runs that they already had.
 
 After a larger step, the old time is assumed to have been wrong, and schedules continue from the new time. Debian's
 cron(8) uses the same limit.
 """
 CLOCK_MARGIN_MS = 5
-"""Delay added to each cron time, because the wall clock may be this far behind the offset that the engine knows."""
+"""A small delay that is added to each cron time, so that no cron job starts early.
+
+The engine's estimate of the wall clock may be ahead of the real wall clock by this much.
+"""
 
 
 class Calendar:
-    """The cron times of tasks, with a cache of the last result for each task.
+    """Computes the times at which cron tasks are due, and caches the last result for each task.
 
     Attributes:
         errors: For each task whose expression this process cannot evaluate, the reason.
@@ -70,15 +73,20 @@ class Calendar:
         return cached[1]
 
     def due_wall_ms(self, spec: TaskSpec, time_ms: int) -> int:
-        """Return the wall-clock time at which the occurrence for `time_ms` is due, including its jitter."""
+        """Return the wall-clock time at which the cron run scheduled for `time_ms` is due, including
+        the task's jitter.
+        """
         return time_ms + _jitter_ms(spec.jitter_ms, spec.name, time_ms)
 
     def due_at_ms(self, spec: TaskSpec, time_ms: int) -> int:
-        """Return the engine-clock time at which the occurrence for `time_ms` is due, including its jitter."""
+        """Return when the cron run scheduled for `time_ms` is due, on the engine's clock and including the task's
+        jitter.
+        """
         return max(1, self.due_wall_ms(spec, time_ms) - self.wall_offset_ms + CLOCK_MARGIN_MS)
 
     def latest_due(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> int | None:
-        """Return the latest cron time after `done_until_ms` whose occurrence is due now, or None.
+        """Return the scheduled time of a cron task's most recent run that is due and later than `done_until_ms`, or
+        None.
 
         A binary search keeps the cost at about 40 evaluations, however long ago `done_until_ms` was.
         """
@@ -102,7 +110,7 @@ class Calendar:
 
 
 def _jitter_ms(max_ms: int, task: str, time_ms: int) -> int:
-    """Return a pseudo-random delay of up to `max_ms`. Every node computes the same delay for an occurrence."""
+    """Return a pseudo-random delay of up to `max_ms`. Every node computes the same delay for the same task and time."""
     if not max_ms:
         return 0
     hashed = blake2b(f"{task} {time_ms}".encode("utf-8", "backslashreplace"), digest_size=8)

@@ -1,12 +1,14 @@
-"""The dispatcher: it assigns the ready jobs of this node's shards to workers.
+"""The dispatcher, which assigns the ready jobs of this node's shards to workers.
 
 The primary decides alone. It assigns each job to the next worker in turn (`balancing.py`) among those that accept the
-task, have free capacity and are not lagging. The capacity of a remote worker is its last reported *window* minus the
-jobs that are assigned to it (`flow_control.py`). A window is an absolute number, so a repeated update does no harm. A
-job stays on its primary until a worker has a slot for it, so no other work stealing is needed.
+task, have free capacity and whose event loop is not blocked. The capacity of a remote worker is its last reported
+*window* (the number of jobs that it accepts from this primary) minus the jobs that are assigned to it
+(`flow_control.py`). A window is an absolute number, so a repeated update does no harm. A job stays on its primary until
+a worker has a slot for it, so no other work stealing is needed.
 
-A first run starts when the job's entry is committed. Some runs also wait until the assignment itself is committed:
-later attempts, at-most-once jobs, jobs with a slow rate limit, and all jobs in majority mode.
+The first attempt of a job starts when the job's log entry is committed. Some runs also wait until the assignment itself
+is committed: later attempts, at-most-once jobs, jobs whose rate limit allows about one job per second or fewer, and all
+jobs in majority mode.
 
 Two shortcuts reduce latency. If a job waits for only one backup and that backup is the next worker, the assignment
 travels with the log entry and saves a round trip (`start_gate.py`). A single ready job bypasses the ready queues
@@ -38,22 +40,26 @@ from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32
-"""When several workers have capacity, each gets this fraction (1/N) of its free capacity per turn, at least one job.
+"""When several workers have free capacity, each gets 1/N of its free capacity per turn, and at least one job.
 
-Only the windows for short jobs are large enough for a batch of more than one job.
+Only a worker that prefetches short jobs has enough capacity to get more than one job per turn.
 """
 ASSIGN_MAX_COUNT = 1_000
 CHECK_MS = 5_000
-"""Interval between checks for lost assignments."""
+"""Interval at which a primary asks its workers whether they still have the jobs that it assigned long ago."""
 CHECK_DRAINING_MS = 250
-"""Interval between checks during a graceful shutdown, which waits until all assignments are accounted for."""
+"""Interval at which a primary checks for lost assignments during a graceful shutdown.
+
+The interval is short because the shutdown waits until every assigned job is accounted for.
+"""
 
 
 class Dispatcher:
-    """The component that assigns ready jobs to workers, and tracks the turn and the window of each worker.
+    """Assigns ready jobs to workers, and tracks each worker's capacity and its share of the jobs.
 
     Args:
-        flush_entries: Sends the pending entries of a shard to its backups, ahead of any later message to them.
+        flush_entries: Sends the pending log entries of a shard to its backups, so that they arrive before later
+            messages.
         read_param: Reads the argument by which a limit is partitioned.
     """
 
@@ -104,7 +110,10 @@ class Dispatcher:
         self._pending_work.dispatch = True
 
     def update_window(self, sender: Incarnation, window: int | None, now_ms: int) -> None:
-        """Store the window that a worker sent with a report or with returned jobs."""
+        """Record how many jobs a worker accepts from this primary at once.
+
+        Workers send this number with their results.
+        """
         worker_state = self._workers[sender]
         worker_state.window = window
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
@@ -114,18 +123,20 @@ class Dispatcher:
         self._workers.pop(incarnation, None)
 
     def reset_after_rejoin(self, old: Incarnation) -> None:
-        """Drop the state of all workers, because they see this node as a new member."""
+        """Drop the state of all workers after this node has rejoined, because the workers see it as a new member."""
         self._workers.clear()
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
     def dispatch_single(self, now_ms: int) -> bool:
-        """Assign the only ready job without queueing it. Call this only while the cluster is steady.
+        """Assign a job through a fast path if it is the only ready job.
+
+        Call this only while the cluster is not changing.
 
         The job goes to the same worker that `process_pending` would choose.
 
         Returns:
-            True if the job was assigned, or if there is nothing else to assign until the job is in a ready queue.
+            Whether the normal dispatch can be skipped: either the job was assigned, or it cannot be assigned yet.
         """
         member_list, log, delayed = self._member_list, self._shards.own, self._shards.delayed
         single = log.shard.single_ready_job()
@@ -145,7 +156,9 @@ class Dispatcher:
         return True
 
     def _next_worker(self, work: WorkKey, now_ms: int) -> Member | None:
-        """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
+        """Return the worker whose turn it is to run a job of the task `work`, or None if no worker can take the job
+        now.
+        """
         if not self._member_list.others:
             local = self._member_list.local
             return local if work in local.eligible_work and self._free_capacity(local) > 0 else None
@@ -197,7 +210,7 @@ class Dispatcher:
         self._pending_work.dispatch = self._fairness_wait_until_ms is not None
 
     def _admit_limited(self, now_ms: int) -> bool:
-        """Move the jobs that have permits available to the ready queues, and return whether there were any."""
+        """Move the jobs whose limits have a free permit to the ready queues, and return whether any job was moved."""
         has_admitted = False
         for log in self._shards.logs:
             if log.shard.has_queued and not log.is_frozen:
@@ -205,7 +218,10 @@ class Dispatcher:
         return has_admitted
 
     def _report_renamed_functions(self) -> None:
-        """Emit `FunctionMissing`, once per function, when jobs run a different function than they were enqueued for."""
+        """Emit `FunctionMissing` if jobs will run another function than the one for which they were enqueued.
+
+        The event is emitted once per missing function.
+        """
         renamed, self._member_list.unmatched_programs = self._member_list.unmatched_programs, []
         for task, function in renamed:
             if task in self._member_list.specs and (task, function) not in self._reported_renames:
@@ -213,7 +229,7 @@ class Dispatcher:
                 self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
-        """Return the work keys of the queued jobs, which need only a worker with free capacity."""
+        """Return the task names and definitions of the jobs that are waiting only for a worker with free capacity."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_queued and not log.is_frozen:
@@ -272,9 +288,10 @@ class Dispatcher:
                 break
 
     def _assign_to_backups(self, now_ms: int) -> None:
-        """Assign uncommitted jobs to their only backup, if it is that worker's turn.
+        """Assign jobs that are not replicated yet to the shard's only backup, if it is that worker's turn.
 
-        The assignment follows the log entry on the same ordered link, so the worker has the replica before the job.
+        The assignment follows the log entry on the same ordered connection, so the backup stores each job before
+        running it.
         """
         for log in self._shards.logs:
             for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
@@ -305,7 +322,9 @@ class Dispatcher:
         return has_assigned
 
     def _free_capacities(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
-        """Return the free capacity of each worker that has some and accepts any of the work keys in `wanted`."""
+        """Return the free capacity of each worker that can take a job and can run at least one of the tasks in
+        `wanted`.
+        """
         capacities: dict[Incarnation, int] = {}
         for incarnation, member in self._member_list.members.items():
             if not wanted.isdisjoint(member.eligible_work) and (capacity := self._free_capacity(member)) > 0:
@@ -321,14 +340,16 @@ class Dispatcher:
         )
 
     def _charge(self, member: Member, count: int, capacities: dict[Incarnation, int]) -> None:
-        """Account for `count` jobs assigned to `member`: advance its turn and reduce its free capacity."""
+        """Record that `count` jobs were assigned to `member`, both for load balancing and in `capacities`."""
         self._workers[member.incarnation].virtual_time += count * STRIDE // max(1, member.slots)
         capacities[member.incarnation] -= count
         if capacities[member.incarnation] <= 0:
             del capacities[member.incarnation]
 
     def _must_wait(self, incarnation: Incarnation, capacities: dict[Incarnation, int], now_ms: int) -> bool:
-        """Return whether a worker is so far ahead of a responsive worker that it must let that worker catch up."""
+        """Return whether a worker must get no jobs for now, so that a briefly busy worker can receive
+        its fair share.
+        """
         must_wait = False
         for other in self._workers.lagging_workers(incarnation, capacities, now_ms):
             member = self._member_list.get(other)
@@ -342,7 +363,8 @@ class Dispatcher:
     def _assign_from_shards(self, logs: list[ShardLog], member: Member, count: int, now_ms: int) -> int:
         """Assign up to `count` jobs to `member`, and return how many were assigned.
 
-        The shards take turns, so a job that has just become due never waits behind a flood in the other shard.
+        The local queue and the delayed queue take turns, so a job that has just become due does not wait behind a large
+        backlog of other jobs.
         """
         # the order is kept per worker, or each worker could always get the same shard
         worker_state = self._workers[member.incarnation]
@@ -487,10 +509,12 @@ class Dispatcher:
         self._check_at_ms = min(self._check_at_ms, now_ms + CHECK_DRAINING_MS)
 
     def tick(self, now_ms: int) -> list[tuple[ShardLog, list[JobId]]]:
-        """Ask workers about old assignments, because a primary may have died after logging one and before sending it.
+        """Ask the workers whether they still have the jobs that were assigned to them long ago.
+
+        A former primary may have died after it logged an assignment and before it sent the job.
 
         Returns:
-            For each shard, the jobs that are assigned to this node but that this node does not have.
+            For each shard, the jobs that the shard shows as assigned to this node, but that this node does not have.
         """
         if now_ms < self._check_at_ms:
             return []
@@ -519,7 +543,11 @@ class Dispatcher:
         return lost
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
-        """Yield, by shard, the jobs that this node rejected and whose old primary left without learning of it."""
+        """Yield, by shard, the jobs that are still assigned to this node although it sent them back without starting
+        them.
+
+        This happens if the former primary handed its shard to this node before it received the returned jobs.
+        """
         if not self._has_missing_assignments:
             return
         local = self._member_list.local.incarnation
@@ -531,7 +559,10 @@ class Dispatcher:
                 yield log, rejected
 
     def deadline_ms(self) -> int | None:
-        """Return when a fairness wait ends, a rate limit opens or assignments are checked, whichever is first."""
+        """Return the next time at which the dispatcher has work, or None.
+
+        The work is to stop waiting for a busy worker, to start a rate-limited job, or to check for lost assignments.
+        """
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
         if not (self.is_closed or self.is_unconfirmed):
             opens = [log.shard.opens_at_ms() for log in self._shards if not log.is_frozen]
@@ -544,7 +575,7 @@ class Dispatcher:
 
     @property
     def _has_missing_assignments(self) -> bool:
-        """Whether this node's shards assign more jobs to this node than it has.
+        """Whether this node's shards show more jobs as assigned to this node than its executor has.
 
         This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
         """

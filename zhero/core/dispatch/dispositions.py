@@ -1,4 +1,4 @@
-"""Conversion of worker reports into log entries.
+"""Conversion of the job results that workers report into log entries.
 
 The worker chooses the *disposition* of a finished run (done, retry, snooze, dead letter or cancelled), so the primary
 needs no task definition. A report counts only if the job is assigned to that worker with that attempt number. A very
@@ -31,7 +31,7 @@ _CANCELLED = Outcome(Status.CANCELLED)
 
 
 class Dispositions:
-    """The component that applies worker reports to the jobs of which this node is the primary."""
+    """Applies the job results that workers report to the shards of which this node is the primary."""
 
     def __init__(self, member_list: MemberList, waiters: Waiters, outbox: Outbox) -> None:
         self._member_list = member_list
@@ -58,7 +58,10 @@ class Dispositions:
                 self._outbox.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
 
     def handle_reports(self, log: ShardLog, worker: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
-        """Append the entries for runs that have finished on `worker`, and acknowledge the reports once committed."""
+        """Append log entries for the jobs that have finished on `worker`.
+
+        When the entries are committed, acknowledge the results to the worker.
+        """
         shard = log.shard
         # listeners need a start event for each job, so skip the fast path
         in_flight_batches = {} if self._outbox.listening else shard.in_flight_batches
@@ -125,7 +128,7 @@ class Dispositions:
         drop_superseded(log, returned)
 
     def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
-        """Apply the reports and returned jobs that were buffered while the shard was frozen."""
+        """Apply the job results and returned jobs that arrived while the shard was suspended for a failover."""
         buffered, log.buffered_reports = log.buffered_reports, {}
         returned: dict[Incarnation, list[JobId]] = {}
         for job, (worker, report) in buffered.items():
@@ -139,7 +142,8 @@ class Dispositions:
     def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Handle assigned jobs that `worker` does not have, because they were lost in a change of primary.
 
-        The jobs are requeued, unless they were cancelled, may run at most once, or are superseded occurrences.
+        The jobs are requeued, unless they were cancelled, may run at most once, or are scheduled runs that a later run
+        has replaced.
         """
         requeued: list[JobId] = []
         for job in jobs:

@@ -21,14 +21,16 @@ from ..schema.values import JobState, Outcome, Status
 
 
 class FanOut:
-    """The component that creates the child jobs of broadcasts, and finishes a broadcast after its last child."""
+    """Creates one child job per member for each broadcast job, and finishes the broadcast when all children have
+    finished.
+    """
 
     def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
         self._member_list = member_list
         self._shards = shards
 
     def process_pending(self, now_ms: int) -> None:
-        """Start the ready broadcasts, and finish the child jobs that their member cannot run.
+        """Create the child jobs of the ready broadcast jobs, and finish the child jobs that their member cannot run.
 
         A broadcast whose task is paused, or is not defined on any member, keeps waiting.
         """
@@ -66,10 +68,10 @@ class FanOut:
         self._finish_if_complete(log, job, now_ms)
 
     def _finish_stranded(self, log: ShardLog, incarnation: Incarnation, now_ms: int) -> None:
-        """Finish the ready child jobs of a member that lacks their task or is leaving.
+        """Finish the broadcast child jobs that wait for a member which lacks their task or is leaving.
 
-        No other member may run them, so they would wait for ever. A child that has run before is lost, and the others
-        are skipped.
+        No other member may run these jobs, so they would wait for ever. A job that has run before finishes as lost, and
+        the other jobs finish as skipped.
         """
         shard, member = log.shard, self._member_list.get(incarnation)
         if member is None:
@@ -106,7 +108,7 @@ class FanOut:
 
 
 def _is_busy(shard: Shard, member: Member, task: str) -> bool:
-    """Return whether `member` still has a child job from an earlier occurrence of `task`."""
+    """Return whether `member` has not finished its part of an earlier scheduled broadcast of `task`."""
     return any(
         member.info.incarnation in children.pending.values()
         and shard.records[job].header.task == task

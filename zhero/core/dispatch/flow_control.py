@@ -3,10 +3,10 @@
 A primary's *window* is the number of its jobs that this node will hold at once. Normally every window is open: each
 primary may assign as many jobs as this node has slots, and an idle cluster exchanges no messages.
 
-When a primary has ready jobs and finds no free slot, it joins a queue, and windows are *throttled*. Each slot that
-becomes free is then offered to one waiting primary, in round-robin order, so that a flood from one primary cannot block
-a single job from another. A primary with nothing left to assign replies `NoWork`. The windows open again when the queue
-is empty.
+When a primary has ready jobs and finds no free slot, the primary joins a queue, and the windows are *throttled*: each
+is reduced to the jobs that are already assigned. Each slot that becomes free is then offered to one waiting primary, in
+round-robin order, so that a large backlog on one primary cannot block a single job from another primary. A primary with
+nothing left to assign replies `NoWork`. The windows open again when the queue is empty.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
 
 
 class FlowControl:
-    """The windows of the primaries that assign jobs to this node.
+    """Decides how many jobs each primary may assign to this worker at once. That number is the primary's *window*.
 
     Attributes:
         counts: The number of assignments that this node holds from each primary. Zero counts are omitted.
         waiting: The primaries that found no free slot, in the order in which they will be served.
         offered: The number of slots offered to each primary that has not replied yet.
-        throttled: The primaries whose window is not open.
+        throttled: The primaries that may assign further jobs only when they are offered a slot.
     """
 
     def __init__(self, member_list: MemberList, outbox: Outbox) -> None:
@@ -37,13 +37,13 @@ class FlowControl:
         self.throttled: dict[Incarnation, None] = {}
 
     def add_count(self, primary: Incarnation, change: int) -> None:
-        """Add `change`, which may be negative, to the number of assignments held from `primary`."""
+        """Change the number of jobs that `primary` has assigned to this node by `change`, which may be negative."""
         count = self.counts.pop(primary, 0) + change
         if count:
             self.counts[primary] = count
 
     def next_window(self, primary: Incarnation, *, is_closed: bool) -> int | None:
-        """Return the window to send to `primary` after some of its assignments have ended.
+        """Return how many jobs `primary` may have assigned to this node, now that some of its jobs have finished.
 
         None means as many jobs as this node has slots. `is_closed` is true if this node accepts no new jobs.
         """
@@ -54,12 +54,14 @@ class FlowControl:
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
     def throttle(self, primary: Incarnation) -> int:
-        """Limit the window of `primary` to the assignments held from it now, and return that window."""
+        """Allow `primary` no more jobs on this node than it has assigned now, and return that number."""
         self.throttled[primary] = None
         return self.counts.get(primary, 0)
 
     def offer_slots(self, free_count: int, has_local_work: bool) -> None:
-        """Offer `free_count` slots to the waiting primaries, or open all windows if no primary is waiting.
+        """Offer `free_count` free slots to the primaries that are waiting for a slot, in round-robin order.
+
+        If no primary is waiting, allow all primaries to assign jobs freely again.
 
         If `has_local_work` is true, the ready jobs of this node's own shards get every second turn.
         """
@@ -92,7 +94,7 @@ class FlowControl:
         self.waiting.pop(sender, None)
 
     def handle_work_available(self, sender: Incarnation, message: WorkAvailable) -> None:
-        """Add a primary that has ready jobs to the queue, unless an offer is already on its way to it."""
+        """Record that a primary with ready jobs is waiting for a free slot, unless a slot was already offered to it."""
         if sender not in self.offered:
             self.waiting[sender] = None
             self._outbox.pending_work.assignments = True
@@ -103,11 +105,11 @@ class FlowControl:
             table.pop(primary, None)
 
     def cancel_offers(self) -> None:
-        """Empty the queue and withdraw all offers, because this node is leaving."""
+        """Withdraw all offers of slots and forget the waiting primaries, because this node is leaving."""
         self.waiting.clear()
         self.offered.clear()
 
     def reset_after_rejoin(self) -> None:
-        """Open all windows. The primaries see this node as a new member and have forgotten its old windows."""
+        """Remove all restrictions on the primaries after this node has rejoined. They now see it as a new member."""
         self.cancel_offers()
         self.throttled.clear()

@@ -1,13 +1,15 @@
 """Execution of workflows: starting steps, passing results between them, and finishing the workflow.
 
-A workflow consists of jobs in the delayed shard: a *root job* for the whole workflow, and one job for each step.
+A workflow consists of jobs in the shard of the delayed queue: a *root job* for the whole workflow, and one job for each
+step.
 
-- A step with dependencies is delayed until `FAR_FUTURE_MS`. When they have succeeded, a `Replaced` entry adds their
-  results to its arguments and makes it due. It then runs like any other job.
+- A step with dependencies is delayed until `FAR_FUTURE_MS`. When the dependencies have succeeded, a `Replaced` entry
+  adds their results to the step's arguments and makes the step due. The step then runs like any other job.
 - A successful step stays in the shard with its result until the workflow ends (`RetryAt` with a far-future time).
-- A *mapped* step runs one job for each element of a list. When all have succeeded, their results become its result.
-- The root job succeeds when all steps have succeeded. If no step can run any more, it becomes a dead letter that names
-  the failed step. Steps that depend on the failed step keep waiting, so a retry continues from there.
+- A *mapped* step runs one job for each element of a list. When all these jobs have succeeded, the list of their results
+  becomes the step's result.
+- The root job succeeds when all steps have succeeded. If no step can run any more, the root job becomes a dead letter
+  that names the failed step. Steps that depend on the failed step keep waiting, so a retry continues from there.
 
 The primary makes these decisions and records them as log entries, without polling. Its graph of each workflow is only a
 cache, so a new primary can continue from the jobs alone.
@@ -37,7 +39,7 @@ from .waiters import Waiters
 
 _CANCELLED = Outcome(Status.CANCELLED)
 STEPS_PER_ITERATION = 200
-"""Maximum number of steps that are started or cleaned up in one loop iteration."""
+"""Maximum number of workflow steps that are started or cleaned up in one iteration of the event loop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +58,13 @@ class ValueCodec:
 
 
 NO_VALUE_CODEC = ValueCodec(lambda params, step_input: params, lambda values: ENCODED_NONE, lambda value: None)
-"""The codec of an engine that cannot decode values. Its steps receive no inputs."""
+"""The default `ValueCodec` of an engine that cannot decode values. It passes no results between workflow steps."""
 
 
 def revive_flow(log: ShardLog, flow: JobId) -> None:
-    """Make a failed workflow wait for its steps again, because one of them is being retried."""
+    """Return a failed workflow from the dead letters to the waiting state, because one of its steps
+    is being retried.
+    """
     if flow in log.shard.dead:
         log.append(Revived(flow))
         log.append(Replaced(flow, log.shard.record_of(flow).params, FAR_FUTURE_MS))
@@ -101,7 +105,9 @@ class WorkflowRunner:
         return any(log.shard.steps.changed for log in self._shards.logs)
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
-        """Advance the workflows of a shard whose jobs have changed, or that have deferred work."""
+        """Advance each workflow in the shard that has changed jobs, or work left over from an
+        earlier loop iteration.
+        """
         steps = log.shard.steps
         if log.is_frozen or not self._has_all_jobs():
             self.resume_at_ms = None  # the engine calls this method again when the shard is usable
@@ -155,7 +161,7 @@ class WorkflowRunner:
     def _resume_retried(self, log: ShardLog, flow: JobId) -> None:
         """Resume a workflow if a user has retried one of its dead letters.
 
-        Retrying the root job retries all failed steps.
+        If the user retries the job that represents the whole workflow, all failed steps are retried.
         """
         shard = log.shard
         jobs = list(shard.steps.jobs[flow])
@@ -180,13 +186,16 @@ class WorkflowRunner:
             self._gather(log, graph, step.number, now_ms)
 
     def _gather(self, log: ShardLog, graph: WorkflowGraph, number: int, now_ms: int) -> None:
-        """Complete a mapped step whose elements have all succeeded. Its result is the list of their results."""
+        """Complete a workflow step that runs one job per list element, after all these jobs have succeeded.
+
+        The step's result is the list of the jobs' results.
+        """
         jobs, _ = graph.elements.pop(number)
         result = self._codec.join([result_of(log.shard.record_of(job)) for job in jobs])
         max_bytes = self._limits.payload_max_bytes
         if len(result) > max_bytes:
             reason = (
-                f"the results of the elements total {len(result)} bytes, more than the {max_bytes} allowed "
+                f"the results of the step's jobs total {len(result)} bytes, more than the {max_bytes} allowed "
                 "(max_payload)"
             )
             self._reject_step(log, graph, number, f"{reason}: store large data elsewhere and return its key", now_ms)
@@ -209,7 +218,7 @@ class WorkflowRunner:
         return values
 
     def _start_step(self, log: ShardLog, graph: WorkflowGraph, number: int, now_ms: int) -> None:
-        """Add the results of its dependencies to the arguments of a step, and make the step due."""
+        """Start a workflow step: add the results of the steps that it depends on to its arguments, and make it due."""
         del graph.blocked[number]
         record = log.shard.record_of(graph.jobs[number])
         step = step_of(log.shard, record.job)
@@ -255,7 +264,10 @@ class WorkflowRunner:
             self._gather(log, graph, step.number, now_ms)
 
     def _enqueue_elements(self, log: ShardLog, graph: WorkflowGraph, now_ms: int) -> None:
-        """Enqueue jobs for the next elements of a mapped step, as far as the budget allows."""
+        """Enqueue the next jobs of a workflow step that runs one job per list element.
+
+        At most `STEPS_PER_ITERATION` jobs are enqueued in one loop iteration.
+        """
         number, remaining = next(iter(graph.unqueued_elements.items()))
         count = min(self._budget, len(remaining))
         self._budget -= count
@@ -289,7 +301,9 @@ class WorkflowRunner:
         graph.mark_finished(job)
 
     def _reject_step(self, log: ShardLog, graph: WorkflowGraph, number: int, reason: str, now_ms: int) -> None:
-        """Fail a step whose inputs or results are not valid."""
+        """Fail a workflow step without running it, because its arguments or its combined results are invalid or too
+        large.
+        """
         self._finish_without_run(
             log, graph, graph.jobs[number], Outcome(Status.FAILED, b"", Failure(CANNOT_START, reason)), now_ms
         )
@@ -297,7 +311,7 @@ class WorkflowRunner:
     # --- finishing a workflow -----------------------------------------------------------------------------------------
 
     def _fail(self, log: ShardLog, flow: JobId, graph: WorkflowGraph, now_ms: int) -> None:
-        """Fail a workflow in which no step can run. Blocked steps stay in the shard in case of a retry."""
+        """Fail a workflow in which no step can run any more. The waiting steps are kept, in case a user retries it."""
         shard = log.shard
         if flow in shard.dead:
             return
@@ -310,7 +324,9 @@ class WorkflowRunner:
                 log.when_committed(self._limits.backups, partial(self._waiters.handle_job_finished, job, outcome, None))
 
     def _finish_remaining(self, log: ShardLog, flow: JobId, now_ms: int) -> None:
-        """Clean up the jobs of a workflow that has ended: finish the completed steps and cancel all others."""
+        """Clean up the jobs of a workflow that has ended: finish the steps that succeeded, and cancel
+        all other steps.
+        """
         shard, outcomes = log.shard, dict[JobId, Outcome]()
         for job in list(shard.steps.jobs.get(flow, ())):
             record = record_of(shard, job)

@@ -20,11 +20,11 @@ from ..schema.workflows import StepSpec
 STEP_FAILED = "StepFailed"
 """The failure kind of a workflow in which a step has failed."""
 CANNOT_START = "CanNotBegin"
-"""The failure kind of a step whose inputs are not valid."""
+"""The failure kind of a workflow step that cannot start because the results of earlier steps are invalid."""
 
 
 class WorkflowGraph:
-    """The state of one workflow. Steps are identified by number, and step 0 is the root job.
+    """The state of one workflow. Steps are identified by number. Step 0 is the job that represents the whole workflow.
 
     Attributes:
         jobs: The job of each step that is still in the shard.
@@ -32,10 +32,11 @@ class WorkflowGraph:
         finished: The jobs that have succeeded or are dead letters.
         dependents: For each step, the steps that depend on it.
         blocked: For each waiting step, the dependencies that have not succeeded yet.
-        elements: For each mapped step, the jobs of all its elements, and those that have not succeeded yet.
+        elements: For each step that runs one job per list element: all these jobs, and those that have not succeeded
+            yet.
         cleanups: The steps that run even if their dependencies fail.
         ready: The steps that can start now.
-        unqueued_elements: For each mapped step, the elements that have no job yet, in reverse order.
+        unqueued_elements: For each such step, the list elements that have no job yet, in reverse order.
     """
 
     __slots__ = (
@@ -87,7 +88,7 @@ class WorkflowGraph:
         self.ready.extend([number for number, needs in self.blocked.items() if number and not needs])
 
     def apply_changes(self, flow: JobId, changed: Iterable[JobId]) -> list[JobRecord] | None:
-        """Update the graph for the jobs that have changed, and return the records of those that succeeded.
+        """Update the graph for the `changed` jobs, and return the records of the jobs among them that have succeeded.
 
         Return None if a change cannot be applied in place, so that the graph must be rebuilt.
         """
@@ -123,9 +124,10 @@ class WorkflowGraph:
                     self.ready.append(dependent)
 
     def runnable_cleanups(self) -> list[int]:
-        """Return the cleanup steps to start when no other step can run.
+        """Return the waiting steps that run even if their dependencies fail (cleanup steps), and that can start now.
 
-        A cleanup step that depends on another waiting cleanup step, directly or not, is left for later.
+        Call this when no other step can run. A cleanup step that depends, directly or indirectly, on another waiting
+        cleanup step is not returned yet.
         """
         waiting = set[int]()
         for number in sorted(self.blocked):
@@ -135,17 +137,23 @@ class WorkflowGraph:
 
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
-    """Return the record of a live workflow job or of its dead letter. Workflow jobs are never packed."""
+    """Return the `JobRecord` of a workflow's job, which is either live or a dead letter.
+
+    Such a job always has a record.
+    """
     return shard.record(job) or shard.dead[job]
 
 
 def _never_started(record: JobRecord) -> bool:
-    """Return whether a step is being retried after it failed because of invalid inputs."""
+    """Return whether a workflow step is being retried after it could not start because of invalid arguments."""
     return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
 def could_not_start(failure: Failure | None) -> bool:
-    """Return whether the flow failed a step without running it. An exception of the same name has a traceback."""
+    """Return whether `failure` means that a workflow step could not be started.
+
+    An exception with the same name that task code has raised is recognized by its traceback, and does not count.
+    """
     return failure is not None and failure.kind == CANNOT_START and not failure.traceback
 
 

@@ -1,8 +1,9 @@
-"""Routing of worker reports to this node's shards, and of finished jobs to the components that need them.
+"""Routing of job results to this node's shards, and of finished jobs to the components that need them.
 
-A report comes from this node's executor or from another member. It is applied only if this node is the active primary
-of the shard that it names, but the window in it always counts. When a job finishes, this module updates the counters,
-emits the event, and notifies waiting callers, broadcasts and schedules.
+A result, called a *report*, comes from this node's executor or from another member. The result is applied only if this
+node currently serves the shard that the report names. The worker's capacity in the same message is always recorded.
+When a job finishes, this module updates the counters, emits the event, and notifies waiting callers, broadcasts and
+schedules.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ from .scheduler import Scheduler
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000
-"""Time after a member joins during which it may still be about to hand a shard to this node."""
+"""How long after a member has joined this node keeps results of unknown jobs.
+
+During this time, the new member may still hand off a shard that contains those jobs.
+"""
 
 
 class ReportRouter:
-    """The component that passes reports to their shards, and announces finished jobs.
+    """Passes the job results from workers to their shards, and notifies other components of finished jobs.
 
     Args:
         backups: The number of backups that must have a result before waiting callers receive it.
@@ -78,7 +82,7 @@ class ReportRouter:
                 log.shard.set_progress(job, self._member_list.local.incarnation, progress)
 
     def handle_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
-        """Apply the reports of runs that finished on this node, grouped by shard."""
+        """Apply the results of jobs that have finished on this node. `reports` groups the results by shard."""
         for shard_id, shard_reports in reports.items():
             log = self._shards.get_active(shard_id)
             if log is not None:
@@ -101,7 +105,7 @@ class ReportRouter:
     def _is_obsolete(self, shard: Shard, job: JobId, worker: Incarnation) -> bool:
         """Return whether `worker` is running a job that is no longer assigned to it.
 
-        An unknown job is not obsolete, because its shard may be on its way to this node.
+        For an unknown job, return False, because the job's shard may be moving to this node.
         """
         record = shard.record(job)
         return (record is None or record.worker != worker) and _is_known(shard, job)
@@ -133,7 +137,9 @@ class ReportRouter:
             self._dispositions.handle_reports(log, sender, reports, now_ms)
 
     def retry_early_reports(self, now_ms: int) -> None:
-        """Apply the reports that arrived before their jobs, if the jobs are here now or the wait has expired."""
+        """Apply the results that arrived before their jobs did, if the jobs have arrived now or the wait
+        has timed out.
+        """
         if self._early_until_ms is None:
             return
         early, self._early = self._early, []
@@ -152,7 +158,9 @@ class ReportRouter:
             self._early_until_ms = None
 
     def deadline_ms(self) -> int | None:
-        """Return when to stop waiting for the jobs of early reports, or None if there are none."""
+        """Return the time at which to stop waiting for jobs whose results arrived first, or None if there are no such
+        results.
+        """
         return self._early_until_ms
 
     def handle_returned(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:
@@ -180,7 +188,8 @@ class ReportRouter:
     # --- finished jobs ------------------------------------------------------------------------------------------------
 
     def process_pending(self, log: ShardLog, now_ms: int) -> bool:
-        """Announce the jobs of a shard that have finished or moved away since the last call.
+        """Notify the other components of the shard's jobs that have finished or moved to another shard since the last
+        call.
 
         Returns:
             Whether new entries may have been appended, so that the engine must process pending work again.
@@ -272,12 +281,15 @@ class ReportRouter:
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:
-    """Keep a report for a frozen shard, in case this node resumes it. None means that the job was returned."""
+    """Keep a job's result while its shard is suspended for a failover, in case this node resumes the shard.
+
+    A `report` of None means that the worker returned the job without starting it.
+    """
     record = log.shard.record(job)
     if record is not None and record.worker == worker:
         log.buffered_reports[job] = (worker, report)
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:
-    """Return whether `job` is in the shard or is known to have been."""
+    """Return whether `job` is in the shard now, or is known to have been in the shard earlier."""
     return job in shard or shard.is_gone(job)

@@ -15,7 +15,10 @@ MESSAGE_MAX_BYTES = 128 * 1024
 
 
 def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
-    """Return the runs of the assigned `jobs` in order. Consecutive runs with the same metadata form one batch."""
+    """Group the assigned `jobs`, in order, into batches for sending.
+
+    Consecutive jobs with equal metadata share a batch.
+    """
     batches: list[AssignmentBatch] = []
     in_flight_batches, in_flight_jobs, occurrences = shard.in_flight_batches, shard.in_flight_jobs, shard.occurrences
     batch_key: object = None

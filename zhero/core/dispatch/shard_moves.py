@@ -1,6 +1,6 @@
 """This node's record of the shards that have been merged into other shards.
 
-A failover or a handoff moves the jobs of one shard into another, which may later move in its turn. Messages and
+A failover or a handoff moves the jobs of one shard into another shard, which may itself move later. Messages and
 journals can still name the old shard, so every node remembers the moves and follows them to the current shard.
 """
 
@@ -9,15 +9,15 @@ from __future__ import annotations
 from ..schema.members import ShardId
 
 MOVES_MAX_COUNT = 10_000
-"""Maximum number of moves that a node remembers. The oldest one is forgotten first."""
+"""Maximum number of merged shards whose destination a node remembers. The oldest merge is forgotten first."""
 
 
 class ShardMoves:
     """A map from each moved shard to the shard that received its jobs.
 
     Attributes:
-        moved: The destination of each moved shard, oldest move first.
-        moving: The moved shards whose destination has their assignments, but not yet all their other jobs.
+        destinations: The destination of each moved shard, oldest move first.
+        partial: The moved shards whose destination has received the assigned jobs, but not yet all other jobs.
     """
 
     __slots__ = ("destinations", "partial")
@@ -42,7 +42,10 @@ class ShardMoves:
         return current
 
     def resolve(self, shard_id: ShardId) -> ShardId:
-        """Follow the known moves of a shard and return the last destination, or `shard_id` if it has not moved."""
+        """Return the shard that now has the jobs of `shard_id`, following all known moves.
+
+        This may be `shard_id` itself.
+        """
         seen = {shard_id}
         while (destination := self.destinations.get(shard_id)) is not None and destination not in seen:
             seen.add(destination)

@@ -1,11 +1,11 @@
-"""A gate that delays runs until this node's journal has their log entries.
+"""Delays the start of assigned jobs until this node's journal has their log entries.
 
 A primary may assign a job to its only backup without waiting for that backup's ack. If the backup has a journal, the
 run waits here until the ack is sent. A job that crashes its process is then already on disk, and a job that blocks the
 event loop does not delay its own enqueue call.
 
-To other nodes, a waiting run looks like any assignment that has not started. After a process pause, the engine keeps
-the gate closed until this node has confirmed that it is still a member.
+To other nodes, a waiting run looks like any assignment that has not started. After this process has stalled, the engine
+releases no waiting run until this node has confirmed that it is still a member.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from ..schema.values import Run
 
 
 class StartGate:
-    """The component that passes runs to the executor once their entries are in the local journal.
+    """Passes assigned jobs to the executor as soon as their log entries are in this node's journal.
 
     Args:
-        is_acked: Returns whether this node can acknowledge an entry of a shard, or no longer has the replica.
+        is_acked: Returns whether this node has stored a log entry of a shard, or no longer has a replica of the shard.
 
     Attributes:
         waiting: A `(shard, entry index, runs)` tuple for each waiting group of runs, in order of assignment.
@@ -34,14 +34,16 @@ class StartGate:
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
     def start(self, runs: list[Run], shard_id: ShardId, index: int) -> None:
-        """Start `runs` once entry `index` of the shard is acknowledged, and after the shard's earlier waiting runs."""
+        """Start `runs` as soon as this node has stored the shard's log entry `index`, but not before earlier waiting
+        runs.
+        """
         if self.waiting or (index and not self._is_acked(shard_id, index)):
             self.waiting.append((shard_id, index, runs))
         else:
             self._outbox.start(runs)
 
     def process_pending(self) -> None:
-        """Start the waiting runs whose entries are now in the journal."""
+        """Start the waiting jobs whose log entries are now in the journal."""
         waiting, self.waiting = self.waiting, []
         blocked_shards: list[ShardId] = []
         for shard_id, index, runs in waiting:
@@ -52,13 +54,16 @@ class StartGate:
                 self._outbox.start(runs)
 
     def stop(self, job: JobId) -> None:
-        """Stop a run. A waiting run is first passed to the executor, which reports it without starting it."""
+        """Stop a job. If the job is still waiting here, pass it to the executor first.
+
+        The executor then reports the job as stopped without starting it.
+        """
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]
         self._outbox.stop(job)
 
     def drop_all(self) -> list[JobId]:
-        """Forget the runs that are waiting, and return their jobs."""
+        """Discard all jobs that are waiting to start, and return their ids."""
         waiting, self.waiting = self.waiting, []
         return [run.job for _, _, runs in waiting for run in runs]

@@ -1,7 +1,7 @@
-"""Histograms of how long runs wait between becoming due and being assigned to a worker.
+"""Histograms of how long jobs wait between becoming due and being assigned to a worker.
 
-The wait is measured at the assignment, not at the report of the start. A coroutine that never suspends reports its
-start only with its result, so its run time would count as waiting.
+The wait ends at the assignment, not when the worker reports that the job has started. For a coroutine that never
+suspends, that report arrives only with the result, so the run time would count as waiting.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from ..schema.requests import DURATION_BUCKETS_MS
 
 
 class WaitTimes:
-    """One histogram per task, in the layout of `MemberStats.waits`."""
+    """For each task, a histogram of how long its jobs waited for a worker, in the format of `MemberStats.waits`."""
 
     def __init__(self) -> None:
         self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(DURATION_BUCKETS_MS) + 2))
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
-        """Count jobs that have just been assigned."""
+        """Add the wait times of jobs that have just been assigned to the histograms."""
         claims = shard.in_flight_batches
         previous: InFlightBatch | JobRecord | None = None
         cells: list[int] = []

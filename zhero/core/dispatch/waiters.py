@@ -56,9 +56,10 @@ class Waiters:
         self.wait(caller, job, cancel=False)
 
     def wait(self, caller: Caller, job: JobId, *, cancel: bool) -> None:
-        """Register `caller` for a reply when `job` finishes. With `cancel`, the reply is whether it was cancelled.
+        """Register `caller` for a reply when `job` finishes.
 
-        A repeated request from a client replaces the earlier one.
+        If `cancel` is true, the reply states whether the job was cancelled. Otherwise it contains the result. A
+        repeated request from a client replaces the earlier request.
         """
         if caller in self._job_by_caller:
             self.remove(caller)
@@ -69,7 +70,7 @@ class Waiters:
         self._job_by_caller[caller] = job
 
     def remove(self, caller: Caller) -> None:
-        """Stop waiting on behalf of `caller`, without a reply."""
+        """Unregister a caller that was waiting for a job, without sending it a reply."""
         job = self._job_by_caller.pop(caller, None)
         if job is not None:
             remaining = [waiter for waiter in self._waiters.pop(job) if waiter[0] != caller]
@@ -87,7 +88,9 @@ class Waiters:
         return job in self._waiters
 
     def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:
-        """Remove the callers that wait for jobs of a moved shard, and return `(caller, job, cancel)` tuples."""
+        """Unregister the callers that wait for jobs of a shard that has moved, and return `(caller, job, cancel)`
+        tuples.
+        """
         taken: list[tuple[Caller, JobId, bool]] = []
         for job in [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]:
             taken += [(caller, job, cancel) for caller, cancel in self._waiters[job]]
@@ -96,14 +99,14 @@ class Waiters:
         return taken
 
     def forget_member(self, member: Incarnation) -> None:
-        """Remove all waiting requests that came from `member`."""
+        """Unregister all callers whose requests were forwarded by `member`."""
         for caller in [
             waiter for waiter in self._job_by_caller if isinstance(waiter, PeerCaller) and waiter.incarnation == member
         ]:
             self.remove(caller)
 
     def handle_skipped(self, job: JobId) -> None:
-        """Reply "cancelled" to the callers that wait for a scheduled occurrence that will not run."""
+        """Reply "cancelled" to the callers that wait for a scheduled run of a periodic task that has been skipped."""
         self.handle_job_finished(job, Outcome(Status.CANCELLED), None)
 
     def handle_moved(self, job: JobId) -> None:
@@ -124,7 +127,9 @@ class Waiters:
                 self._outbox.reply(caller, self._build_result(job, outcome, child_outcomes))
 
     def handle_cannot_cancel(self, job: JobId) -> None:
-        """Reply now to the callers that tried to cancel `job` or its parent, because the run cannot be stopped."""
+        """Reply with a failure to the callers that tried to cancel `job` or its parent, because the job cannot be
+        stopped.
+        """
         for log in self._shards:
             record = log.shard.records.get(job)
             if record is not None and record.parent:
@@ -174,5 +179,6 @@ class Waiters:
         job_by_caller = {caller: job for job, waiters in self._waiters.items() for caller, _ in waiters}
         if job_by_caller != self._job_by_caller or len(job_by_caller) > self._limits.waiters_max_count:
             raise Bug(
-                f"waiter maps differ or are too large: by_job={len(job_by_caller)} by_caller={len(self._job_by_caller)}"
+                "the two maps of waiting callers disagree, or exceed `waiters_max_count`: "
+                f"by_job={len(job_by_caller)} by_caller={len(self._job_by_caller)}"
             )
