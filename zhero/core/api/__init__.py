@@ -4,7 +4,7 @@
 `cluster_calls.py`. The handlers answer through `replies.py`.
 
 - `admission.py` checks new jobs against the limits and appends them to a shard.
-- `routing.py` forwards a call to the job's primary, or to the owner of the delayed shard.
+- `routing.py` forwards a call to the job's primary, or to the owner of the delayed queue.
 - `gather.py` sends a query to all members, each of which answers from `inspection.py`.
 - `tasks.py` reacts to changes in the tasks that the members can run.
 """

@@ -1,8 +1,8 @@
 """Admission control: the only place where new jobs are checked against the limits and appended to a shard.
 
-Every check happens before anything is queued, and an accepted job is never refused later. Retries, occurrences,
-takeovers, handoffs and replicated entries bypass admission. If a backup is nearly full and cannot be replaced, it is
-therefore the primary that refuses new jobs.
+Every check happens before anything is queued, and an accepted job is never refused later. Retries, scheduled runs,
+takeovers, handoffs and replicated entries bypass these checks. So a backup never refuses jobs: if it is nearly full and
+cannot be replaced, the primary refuses new jobs instead.
 
 Enqueueing is idempotent by job id, whether the first job is live, recently finished or part of the same call. A caller
 that lost the answer can repeat the call, and gets `Accepted` even if the queue is now full or the task is gone. This
@@ -63,7 +63,7 @@ class Admission:
         Args:
             incoming_shards: Returns the shards that this node has taken over but not fully imported yet.
             key_of: Computes the deduplication key of a job.
-            signatures: See `MemberList.signatures`.
+            signatures: For each task whose parameters differ between members, all parameters that any member has.
         """
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
@@ -83,22 +83,29 @@ class Admission:
         self.is_closed = False  # The node accepts no more jobs.
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
-        """Remember a shard that was handed off, so that repeated enqueues of its jobs are still recognized."""
+        """Remember a shard that this node has handed off, so that a repeated enqueue call for its jobs adds no
+        duplicates.
+        """
         self._handed_off.append((now_ms + TOMBSTONE_MIN_MS, shard))
         if len(self._handed_off) > HANDED_OFF_MAX_COUNT:
             self._handed_off.popleft()
 
     def expire(self, now_ms: int) -> None:
-        """Forget the handed-off shards for which callers can no longer be repeating an enqueue."""
+        """Forget the shards that were handed off so long ago that no caller can still be repeating an enqueue call for
+        them.
+        """
         while self._handed_off and self._handed_off[0][0] <= now_ms:
             self._handed_off.popleft()
 
     def clear_header_cache(self) -> None:
-        """Clear the cached headers after the task definitions have changed."""
+        """Clear the cache of job headers (task name and options), because the task definitions have changed."""
         self._headers.clear()
 
     def validate(self, call: Enqueue) -> Refused | None:
-        """Validate an enqueue call, regardless of free capacity. Return the refusal, or None if the call is valid."""
+        """Validate an enqueue call, without checking for free capacity.
+
+        Return a refusal, or None if the call is valid.
+        """
         limits = self._limits
         fenced = not self._majority.has_lease
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
@@ -106,7 +113,9 @@ class Admission:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
             return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
-            return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs in one call, limit {limits.batch_max_count}")
+            return Refused(
+                Refusal.TOO_LARGE, f"the call has {len(call.jobs)} jobs; the limit is {limits.batch_max_count}"
+            )
         if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
         max_bytes = limits.payload_max_bytes
@@ -114,29 +123,37 @@ class Admission:
             text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
             return Refused(Refusal.PARAMS_INVALID, text)
         if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
-            return Refused(Refusal.TOO_LARGE, f"headers of more than {CARRIED_MAX_BYTES} bytes")
+            return Refused(Refusal.TOO_LARGE, f"the job's headers exceed the limit of {CARRIED_MAX_BYTES} bytes")
         if call.unique is not None and not is_valid_unique(call.unique):
-            return Refused(Refusal.PARAMS_INVALID, "the unique rule is too large, or its durations are out of range")
+            return Refused(
+                Refusal.PARAMS_INVALID, "the `unique` option is too large, or its durations are out of range"
+            )
         for job, params in call.jobs:
             if job == NO_JOB:
                 return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
             if len(params) > max_bytes:
-                return Refused(Refusal.TOO_LARGE, f"arguments of {len(params)} bytes, limit {max_bytes}")
+                return Refused(Refusal.TOO_LARGE, f"the arguments are {len(params)} bytes; the limit is {max_bytes}")
         return None
 
     def check_client(self, call: Enqueue) -> Refused | None:
-        """Refuse a client's new jobs while the node drains. The client then tries another node."""
+        """Return a refusal if a client enqueues new jobs while this node is shutting down, or else None.
+
+        After the refusal, the client tries another node.
+        """
         return self._stopping_refusal() if self.is_draining and self._new_jobs(call.jobs) else None
 
     def is_new(self, call: Enqueue) -> bool:
-        """Return whether this node has seen none of the call's job ids."""
+        """Return whether all job ids in the enqueue call are new to this node."""
         return not self._known_ids(dict(call.jobs))
 
     def _stopping_refusal(self) -> Refused:
         return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
     def validate_flow_steps(self, call: Enqueue) -> Refused | None:
-        """Validate the steps of a workflow. Return None if they are valid, or if the call enqueues no new workflow."""
+        """Validate the steps of a new workflow.
+
+        Return a refusal, or None if they are valid or the call has no new workflow.
+        """
         if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
         return validate_flow(call, self._specs, self._limits.payload_max_bytes)
@@ -173,7 +190,9 @@ class Admission:
         return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
-        """Append a workflow and all its steps as one batch, so that a replica has either all of it or none."""
+        """Append a workflow and all its steps to the log atomically, so that no replica has only a part of the
+        workflow.
+        """
         refused = self.check_capacity(len(call.steps) + 1, total_params_bytes(call), log)
         if refused is not None:
             return refused, 0
@@ -211,7 +230,7 @@ class Admission:
         return merged.answer(call.jobs), len(merged.puts)
 
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
-        """Return a refusal if `count` new jobs of `size` bytes cannot be accepted into the shard now, or else None."""
+        """Return a refusal if `count` new jobs with a total of `size` bytes cannot be accepted now, or else None."""
         limits = self._limits
         if not self._majority.has_lease:
             return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
@@ -221,9 +240,9 @@ class Admission:
         if not is_steady and self._disk_is_full():
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
-            return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max} jobs (max_jobs)")
+            return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
         if _exceeds(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
-            return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of arguments (max_bytes)")
+            return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
@@ -231,7 +250,7 @@ class Admission:
         return None
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
-        """Return a new list of the jobs whose ids this node has not seen. If an id repeats, keep its first job."""
+        """Return those `jobs` whose ids are new to this node. If an id occurs twice, only its first job is returned."""
         # Fast path: no shard is moving.
         if len(jobs) == 1 and not (self._handed_off or self._outbox.pending_work.cluster):
             for log in self._shards.logs:
@@ -247,7 +266,10 @@ class Admission:
         return jobs[:] if len(new) == len(jobs) else list(new.items())
 
     def _known_ids(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
-        """Return the ids that are live or recently finished in a local, handed-off or incoming shard."""
+        """Return the ids among `jobs` that this node already knows, as live or recently finished jobs.
+
+        The search covers the local shards, the shards that were recently handed off, and those that are being imported.
+        """
         shards = [
             *[log.shard for log in self._shards],
             *[shard for _, shard in self._handed_off],
@@ -274,19 +296,20 @@ class Admission:
         return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
 
     def _definition_in_deploy(self, call: Enqueue) -> str:
-        """Return the definition for jobs of a task whose parameters differ between members.
+        """Return the task definition to store with new jobs while members have different parameters for the task.
 
-        It names exactly the arguments that the jobs have, so that old code still gets the jobs it can run. At other
-        times the whole signature is used: that costs nothing per job, and keeps all jobs of a task in one queue.
+        This happens during a deploy. The definition lists exactly the arguments that the jobs have, so that old code
+        still gets the jobs that it can run. At other times, jobs store the task's whole signature, which costs nothing
+        per job and keeps all jobs of a task in one queue.
         """
         definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 
 def _exceeds(used: int, extra: int, limit: int) -> bool:
-    """Return whether adding `extra` would exceed the limit, or the usage is already above `FULL_PERCENT`.
+    """Return whether `used + extra` exceeds `limit`, or `used` is already above `FULL_PERCENT` of the limit.
 
-    The primary uses the same threshold as its backups. It thus refuses because of its own limit, before its replicas
-    fill up other members.
+    The primary uses the same threshold as its backups. So the primary refuses jobs because of its own limit, before its
+    replicas fill up other members.
     """
     return used + extra > limit or 100 * used // limit > FULL_PERCENT

@@ -1,8 +1,8 @@
 """The handler of `Enqueue` calls, which chooses the shard for new jobs.
 
-A job that can run now goes to this node's own shard. A job that needs a cluster-wide decision goes to the delayed
-shard: one with a delay, a custom id, limits, a deduplication rule, a schedule or workflow steps. The caller receives
-`Accepted` once the job is replicated.
+A job that can run now goes to this node's own shard. A job that needs a cluster-wide decision goes to the shard of the
+delayed queue. This applies to a job with a delay, a custom id, limits, a deduplication rule, a schedule or workflow
+steps. The caller receives `Accepted` once the job is replicated.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ class EnqueueCalls:
         self._limits = limits
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Validate an enqueue call, and append its jobs to the local shard or forward it to the owner."""
+        """Validate an enqueue call.
+
+        Then add its jobs to the local queue, or forward it to the owner of the delayed queue.
+        """
         refused = self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call)
@@ -76,7 +79,7 @@ class EnqueueCalls:
             size = _relayed_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
-                text = f"{size} bytes of arguments in one call for the delayed queue, limit {RELAYED_MAX_BYTES}"
+                text = f"one call sends {size} bytes to the delayed queue; the limit is {RELAYED_MAX_BYTES}"
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
@@ -87,7 +90,12 @@ class EnqueueCalls:
             self._put(self._shards.own, caller, call, now_ms)
 
     def _can_relay(self, call: Enqueue) -> bool:
-        """Return whether the owner is another member that is not stopping, and the call fits into a frame."""
+        """Return whether this node, which is shutting down, can forward an enqueue call to the owner of the delayed
+        queue.
+
+        The owner must be another member that is responsive and not stopping. The call must have only new jobs, and must
+        fit into a frame.
+        """
         owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
         if member is None or member is self._member_list.local or member.is_leaving or member.is_lagging:
@@ -95,7 +103,7 @@ class EnqueueCalls:
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
     def enqueue_at_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Append the jobs of an enqueue call to the delayed shard. This node must be the owner."""
+        """Append the jobs of an enqueue call to the delayed queue. This node must be the owner of that queue."""
         log = self._shards.delayed
         assert log is not None
         refused = self._admission.validate(call) or self._admission.validate_flow_steps(call)
@@ -114,9 +122,10 @@ class EnqueueCalls:
             self._put(log, caller, call, now_ms)
 
     def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Enqueue the job of a runtime schedule, and cancel the previous job of the same name.
+        """Enqueue the next job of a schedule that was created at runtime, and cancel the schedule's previous job.
 
-        A job that enqueues its successor is refused if it was replaced or cancelled in the meantime.
+        Normally each job of such a schedule enqueues the next job. That call is refused if the calling job was replaced
+        or cancelled in the meantime.
         """
         previous, (job, _) = log.shard.find_schedule_job(call.key), call.jobs[0]
         if (call.follows and previous not in (call.follows, job)) or (
@@ -144,11 +153,14 @@ class EnqueueCalls:
         return count > 0
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
-        """Start the schedule of a periodic task. The resulting job is its next occurrence, which has its own id."""
+        """Handle an enqueue call for a periodic task by starting the task's schedule.
+
+        The answer contains the id of the next scheduled run, not the id in the call.
+        """
         if len(call.jobs) > 1:
-            return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: it can be enqueued only once")
+            return Refused(Refusal.PARAMS_INVALID, f"task {call.task} is periodic: it can be enqueued only once")
         if call.jobs[0][1] != NO_PARAMS:
-            return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: its runs take no arguments")
+            return Refused(Refusal.PARAMS_INVALID, f"task {call.task} is periodic: its runs take no arguments")
         refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused
@@ -157,5 +169,5 @@ class EnqueueCalls:
 
 
 def _relayed_bytes(call: Enqueue) -> int:
-    """Estimate the size of the call in a frame."""
+    """Estimate the number of bytes that the call takes when it is forwarded to another member."""
     return total_params_bytes(call) + 25 * len(call.jobs) + 100 * len(call.steps)

@@ -17,7 +17,10 @@ from ..schema.workflows import FAR_FUTURE_MS, WORKFLOW_TASK, StepInput, StepSpec
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
-    """Validate the steps of a workflow. Return the refusal for the first problem, or None if there is none."""
+    """Validate the steps of a workflow.
+
+    Return a refusal for the first problem found, or None if the steps are valid.
+    """
     if not call.steps or call.task != WORKFLOW_TASK or len(call.jobs) != 1:
         text = f"the task {WORKFLOW_TASK} is reserved for workflows: create a workflow with zhero.Flow"
         return Refused(Refusal.PARAMS_INVALID, text)
@@ -25,7 +28,7 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
         text = f"cannot return the result of step {call.result_step}: the workflow has {len(call.steps)} steps"
         return Refused(Refusal.PARAMS_INVALID, text)
     if len(call.steps) > STEPS_MAX_COUNT:
-        return Refused(Refusal.TOO_LARGE, f"a workflow of {len(call.steps)} steps, limit {STEPS_MAX_COUNT}")
+        return Refused(Refusal.TOO_LARGE, f"the workflow has {len(call.steps)} steps; the limit is {STEPS_MAX_COUNT}")
     for number, new_step in enumerate(call.steps, 1):
         spec, step = specs.get(new_step.task), new_step.step
         if spec is None:
@@ -43,7 +46,9 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
                 Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}) has invalid dependencies or options"
             )
         if len(new_step.params) > payload_max_bytes:
-            text = f"arguments of {len(new_step.params)} bytes for {new_step.task}, limit {payload_max_bytes}"
+            text = (
+                f"the arguments of {new_step.task} are {len(new_step.params)} bytes; the limit is {payload_max_bytes}"
+            )
             return Refused(Refusal.TOO_LARGE, text)
     return None
 
@@ -54,9 +59,10 @@ def total_params_bytes(call: Enqueue) -> int:
 
 
 def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
-    """Yield one atomic batch of entries: the job that represents the workflow, followed by its steps.
+    """Yield the log entries that enqueue a workflow atomically: the job that represents the workflow, then its steps.
 
-    Steps without dependencies can start. All other jobs are parked.
+    Steps without dependencies can start. All other jobs get a practically infinite delay, until their dependencies
+    finish.
     """
     ((flow, params),) = call.jobs
     last = len(call.steps)

@@ -3,7 +3,8 @@
 Each member answers for the shards of which it is the primary. The answers are merged when every member has answered or
 left, or after `Profile.answer_ms`. The merged answer names the members that did not reply.
 
-At most `QUERIES_MAX_COUNT` queries are open. Beyond that, this node answers alone and names all others as unreachable.
+At most `QUERIES_MAX_COUNT` queries are open. For any further query, this node answers alone and lists all other members
+as unreachable.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class _Query:
 
 
 class Gather:
-    """The open cluster-wide queries of this node."""
+    """Sends queries, such as job listings and counts, to all members, and merges their answers."""
 
     def __init__(self, member_list: MemberList, profile: Profile, outbox: Outbox) -> None:
         self._member_list = member_list
@@ -89,10 +90,10 @@ class Gather:
 
         Args:
             own: This node's own answer.
-            more: `own` is only the first page. The remaining pages arrive through `handle_response`.
+            more: Whether `own` is only the first page. The remaining pages arrive through `handle_response`.
 
         Returns:
-            The ref of the query, or 0 if it is already complete.
+            The request id of the query, or 0 if it is already complete.
         """
         others = {member.incarnation: member.info.name for member in self._member_list.others}
         query = _Query(caller, call, now_ms + self._profile.answer_ms, others.copy(), [])
@@ -131,7 +132,7 @@ class Gather:
             del query.awaiting[sender]
 
     def reset_after_rejoin(self) -> None:
-        """Stop waiting for answers, because the links to all members were reset."""
+        """Stop waiting for the members' answers, because this node has rejoined and its connections were reset."""
         for query in self._queries.values():
             query.unreachable += query.awaiting.values()
             query.awaiting.clear()
@@ -182,7 +183,10 @@ def _merge_answers(query: _Query) -> Answer:
 
 
 def _merge_found(lists: list[JobList], unreachable: list[str]) -> JobList:
-    """Merge the jobs that members found. A live job takes precedence over the stored result of the same id."""
+    """Merge the results of a job lookup from all members.
+
+    A live job takes precedence over a finished job with its id.
+    """
     found: dict[JobId, JobInfo] = {}
     for info in [info for listing in lists for info in listing.jobs]:
         if info.job not in found or info.state is not JobState.ABSENT:
@@ -216,7 +220,11 @@ def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
 
 
 def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> ClusterStatus:
-    """Merge status answers. The first is this node's own and lists the members; each member's own figures win."""
+    """Merge the members' answers to a status query.
+
+    The first answer is this node's own, and provides the list of members. For each member, the figures that the member
+    reports about itself take precedence.
+    """
     own = statuses[0]
     self_reports = {item.member.incarnation: item for status in statuses for item in status.members if item.is_self}
     schedules: dict[str, ScheduleInfo] = {}

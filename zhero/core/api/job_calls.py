@@ -34,7 +34,7 @@ _CANCELLED = Outcome(Status.CANCELLED)
 
 
 class JobCalls:
-    """The handlers of calls about a single job. Only the job's primary carries them out.
+    """The handlers of calls about a single job. The calls are carried out on the job's primary.
 
     Args:
         stop: Stops a job that is assigned to this node.
@@ -68,11 +68,14 @@ class JobCalls:
         call: CancelJob | RetryDeadLetter | DiscardDeadLetter | AwaitResult | SaveCheckpoint,
         now_ms: int,
     ) -> None:
-        """Have the call answered by the job's primary, which may be this node."""
+        """Pass a call about one job to the job's primary, which may be this node."""
         self._routing.route(caller, call, now_ms, to_owner=False)
 
     def route_await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
-        """Wait for a job's result. In the common case the job was just enqueued here, and needs no routing."""
+        """Handle a call that waits for a job's result.
+
+        The call is forwarded only if the job is not in the local queue.
+        """
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
@@ -82,7 +85,7 @@ class JobCalls:
             self.route(caller, call, now_ms)
 
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
-        """Cancel a job of this node, or skip the next occurrence of a schedule."""
+        """Cancel a job of which this node is the primary. If the job is the next run of a schedule, skip that run."""
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
@@ -100,7 +103,11 @@ class JobCalls:
             self._waiters.wait(caller, job, cancel=True)
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
-        """Cancel a live job. Return False if it is assigned or a broadcast: then the run reports decide."""
+        """Cancel a live job, and return whether the cancellation has already taken effect.
+
+        Return False for an assigned job or a broadcast. The workers are then asked to stop, and their results decide
+        the outcome.
+        """
         shard = log.shard
         state = shard.state(job)
         if state in (JobState.READY, JobState.DELAYED, JobState.DOUBTFUL):
@@ -144,7 +151,9 @@ class JobCalls:
         if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
                 caller,
-                Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {CHECKPOINT_MAX_BYTES}"),
+                Refused(
+                    Refusal.TOO_LARGE, f"the checkpoint is {len(call.state)} bytes; the limit is {CHECKPOINT_MAX_BYTES}"
+                ),
             )
         elif log is None or record is None or record.worker != worker:
             self._replies.send(caller, ActionResult(False))
@@ -153,7 +162,7 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
-        """Run a dead letter again, or release a doubtful job."""
+        """Run a dead letter again, or unblock an at-most-once job that an unreachable primary may have started."""
         log = self._shards.find_job(call.job)
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
@@ -182,7 +191,11 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
-        """Choose a new member for a child job whose member is gone. Return None for any other job."""
+        """Choose the member that retries a dead letter, if the job was part of a broadcast and its original member is
+        gone.
+
+        Return None for any other job.
+        """
         dead = log.shard.dead[job]
         if dead.target is None or dead.target in self._member_list:
             return None

@@ -16,7 +16,7 @@ _Counts = dict[str, tuple[int, int]]
 
 
 class MinuteHistory:
-    """The per-minute history of `counters`, which maps task names to counts by counter name."""
+    """The numbers of succeeded and failed jobs in each minute of the last hour, derived from the tasks' `counters`."""
 
     def __init__(self, counters: Mapping[str, Mapping[str, int]], now_ms: int) -> None:
         self._counters = counters
@@ -25,7 +25,10 @@ class MinuteHistory:
         self._history: deque[_Counts] = deque(maxlen=MINUTES_COUNT - 1)
 
     def advance(self, now_ms: int) -> None:
-        """Close the minutes that have passed. Call this at least once a minute while jobs are finishing."""
+        """Store the counts of the minutes that have ended.
+
+        Call this at least once a minute while jobs are finishing.
+        """
         passed = now_ms // MINUTE_MS - self._minute
         if passed <= 0:
             return

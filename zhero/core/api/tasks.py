@@ -1,13 +1,13 @@
-"""Reactions to changes in the members' task tables and pauses.
+"""Applies changes in the tasks that the members define, and in the pause rules.
 
 `MemberList.specs` is rebuilt when a member advertises its tasks, changes them or leaves. New jobs are then checked
-against the new definitions, and the owner updates its schedules.
+against the new definitions, and the owner of the delayed queue updates the schedules.
 
-Pauses travel with the task tables. The jobs that a pause matches are not started, and occurrences that fall due during
-a pause are skipped.
+Pause rules are sent together with a member's tasks. Jobs that match a pause rule are not started, and scheduled runs
+that become due while their task is paused are skipped.
 
-A task that members define differently is reported once, and so is a task that has waiting jobs but that no member has.
-It is reported again only if the problem went away in between, or if the definitions have changed.
+Two problems are reported by an event: a task that members define differently, and a task that has waiting jobs but that
+no member defines. A problem is reported again only if it went away in between, or if the definitions have changed.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from .admission import Admission
 from .inspection import Inspection
 
 REMIND_MS = 3600 * 1000
-"""The interval between reminders of an active pause. Forgotten pauses are a common cause of incidents."""
+"""The interval between reminders that a task is still paused. A task that was never resumed often causes incidents."""
 
 
 class TaskTables:
-    """The component that applies changes of task tables and pauses, and reports missing or conflicting tasks."""
+    """Applies changes in the members' tasks and pause rules, and reports tasks that are missing
+    or defined differently.
+    """
 
     def __init__(
         self,
@@ -61,7 +63,9 @@ class TaskTables:
         self._report_mixed()
 
     def refresh(self, now_ms: int) -> None:
-        """Merge the task tables again, after a member has sent its table or has left."""
+        """Recompute the tasks of the cluster and apply the pause rules, after a member has sent its tasks
+        or has left.
+        """
         old_specs = self._member_list.merge_specs()
         if old_specs != self._member_list.specs:
             self._apply_specs(old_specs, now_ms)
@@ -72,7 +76,9 @@ class TaskTables:
     # --- pauses -------------------------------------------------------------------------------------------------------
 
     def _apply_pauses(self, now_ms: int) -> None:
-        """Apply the current pauses to the shards and schedules, and emit an event for each change."""
+        """Apply the current pause rules to the shards and schedules, and emit an event for each rule
+        that has changed.
+        """
         member_list, pauses = self._member_list, self._member_list.pauses
         pauses.has_changed = False
         member_list.update_tasks_hash()
@@ -95,7 +101,10 @@ class TaskTables:
         self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
-        """Expire pauses. On the owner, also emit periodic reminders of the pauses that remain."""
+        """Remove the expired pause rules.
+
+        If this node owns the delayed queue, also emit a periodic reminder for each rule that is still in effect.
+        """
         self._member_list.pauses.tick(now_ms)
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
@@ -105,7 +114,7 @@ class TaskTables:
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
-        """Return when the next pause expires or the next reminder is due."""
+        """Return the time at which the next pause rule expires or the next reminder of paused tasks is due, or None."""
         return earliest(self._remind_at_ms, self._member_list.pauses.deadline_ms())
 
     # --- missing and conflicting tasks --------------------------------------------------------------------------------
@@ -119,7 +128,7 @@ class TaskTables:
         self.may_have_missing_tasks = True
 
     def _report_mixed(self) -> None:
-        """Emit one event for each task that members have newly come to define differently."""
+        """Emit `TaskMixed` for each task that members define differently, unless the task was already reported."""
         for task, others in self._member_list.mismatch_counts.items():
             if task not in self._mixed:
                 functions = {member.specs[task].function for member in self._member_list if task in member.specs} - {""}
@@ -127,7 +136,9 @@ class TaskTables:
         self._mixed = set(self._member_list.mismatch_counts)
 
     def report_missing(self) -> None:
-        """Emit one event for each task that newly has waiting jobs and that no member has."""
+        """Emit `TaskMissing` for each task that has waiting jobs but that no member defines,
+        unless already reported.
+        """
         self.may_have_missing_tasks = False
         missing = self._inspection.missing()
         for task, count in missing.items():

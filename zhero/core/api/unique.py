@@ -1,8 +1,8 @@
 """Deduplication: the handling of a new job that duplicates an existing one under its task's `UniqueRule`.
 
-The owner of the delayed shard is the primary of all such jobs, so one member decides and there is no race. It compares
-the values of the arguments, not their encoded bytes, with a key function that is passed to the engine. A repeated
-enqueue is recognized by its job id before any comparison.
+The owner of the delayed queue is the primary of all such jobs, so one member decides and there is no race. The owner
+compares the values of the arguments, not their encoded bytes, with a key function that is passed to the engine. A
+repeated enqueue call is recognized by its job id before any comparison.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 
 
 def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """Return a key for an engine that cannot decode arguments: only identical bytes are duplicates."""
+    """Return a deduplication key under which only jobs with byte-identical arguments are duplicates.
+
+    This is the default for an engine that cannot decode arguments.
+    """
     return task.encode() + b"\0" + params
 
 
@@ -32,7 +35,7 @@ class Deduplication(NamedTuple):
     """The result of deduplicating a batch of new jobs.
 
     Attributes:
-        jobs: For each requested job, in order, the id of the job that represents it.
+        jobs: For each requested job, in order: its own id, or the id of the existing job that it duplicates.
         puts: The jobs that are not duplicates, with their headers.
         replaced: The entries that give existing jobs new arguments.
     """
@@ -111,9 +114,10 @@ def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> J
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:
-    """Return the due time of a replaced job.
+    """Return the new due time of an existing job whose arguments a duplicate has replaced.
 
-    It is the new job's due time, capped by `max_wait_ms`, but never before the end of a retry delay.
+    The result is the duplicate's due time, limited by the rule's `max_wait_ms`. If the job is waiting for a retry, the
+    result is not earlier than that retry.
     """
     record = shard.record_of(job)
     due_at_ms = deadline_after(now_ms, delay_ms) if delay_ms else 0
