@@ -1,4 +1,6 @@
-"""The protocol of a node, as pure code: it has no clock, socket, thread, log or randomness of its own.
+"""The protocol logic of a node. This package is pure: it uses no clock, socket, thread or logger of its own.
+
+Time and randomness are passed in.
 
 Start with `engine.py`, which describes the inputs and outputs. `jobs/transitions.py` has the state table of a job, and
 `failover/phases.py` that of a shard. Then follow one job through the packages:

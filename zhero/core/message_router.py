@@ -89,7 +89,10 @@ class MessageRouter:
         }
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
-        """Run the handler with the cluster flag set, so that it need not know which components its message affects."""
+        """Handle a message that concerns membership or failover, and make the engine run all components afterwards.
+
+        So the handler does not need to know which components the message affects.
+        """
         self._pending_work.cluster = True
         handler(sender, message, now_ms)
 

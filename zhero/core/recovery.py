@@ -1,11 +1,12 @@
 """Recovery from the journal after a restart.
 
-The node rebuilds each shard from its last compaction and the entries after it. The runs of the old process are lost.
+The node rebuilds each shard from its last compaction and the entries after it. The jobs that the old process was
+running count as interrupted.
 
-Shards for which the node was the primary start frozen, because another member may have taken them over. The node waits
-until its former peers are back, `solo_after` has passed, or a member is about to take a shard over. It then asks who
-has its shards (`failover/rejoin.py`). It resumes a shard that no member has, and otherwise hands its state to the new
-primary. A node that was alone resumes immediately.
+The node does not change the shards of which it was the primary yet (they are *frozen*), because another member may have
+taken them over. The node waits until its former peers are back, `solo_after` has passed, or a member is about to take a
+shard over. The node then asks the members about its shards (`failover/rejoin.py`). It resumes a shard that no member
+has taken over, and otherwise hands its state to the new primary. A node that was alone resumes immediately.
 
 A recovered replica is dropped if its primary is alive or comes back, because that primary creates a new replica.
 Otherwise the backups take over from their replicas, as after any death.
@@ -41,7 +42,10 @@ from .schema.members import ShardId
 
 
 class Recovery:
-    """The restoration of shards and replicas from a journal. Its state is bounded by the number of segments."""
+    """Restores this node's shards and replicas from its journal after a restart.
+
+    The state of this component is bounded by the number of shards in the journal.
+    """
 
     def __init__(
         self,
@@ -76,7 +80,10 @@ class Recovery:
         self._waiting_replicas: list[ShardId] = []
 
     def restore(self, contents: JournalContents) -> None:
-        """Rebuild all shards and replicas from the journal. The shards stay frozen, so no job is assigned yet."""
+        """Rebuild all shards and replicas from the journal.
+
+        No job is assigned until the node has checked that no other member has taken the shards over.
+        """
         job_count = 0
         for segment in contents.segments:
             shard = rebuild_shard(segment, self._limits)
@@ -122,7 +129,9 @@ class Recovery:
 
     @property
     def has_frozen_shards(self) -> bool:
-        """Whether this node has recovered shards and has not yet asked if another member took them over."""
+        """Whether this node has restored shards from its journal, and has not yet asked whether a member took them
+        over.
+        """
         return self._has_frozen_shards
 
     @property
@@ -157,10 +166,12 @@ class Recovery:
             self._ownership.awaits_previous_owner = False
 
     def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
-        """Drop a recovered replica if its primary is alive, or start a takeover if the wait has timed out.
+        """Decide what to do with a replica that was restored from the journal.
+
+        If its primary is alive, drop the replica. If the wait for the primary has timed out, start a takeover.
 
         Returns:
-            Whether the replica no longer has to wait.
+            Whether the replica has been dealt with.
         """
         replica = self._replicas.get(shard_id)
         if replica is None:
@@ -178,7 +189,10 @@ class Recovery:
         return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.awaits_previous_owner
 
     def handle_shard_moved(self, log: ShardLog) -> None:
-        """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
+        """Update the record of moved shards after a shard that was restored from the journal has been handed off.
+
+        Every shard that had been merged into that shard now belongs to the same new primary.
+        """
         into = self._assignments.moves.destinations.get(log.id)
         if into is not None and log.primary != self._member_list.local.incarnation:
             name = self._rejoin.next_shard_id(log.id)
@@ -191,19 +205,22 @@ class Recovery:
 
 
 def _imported_sources(segment: StoredSegment) -> list[ShardId]:
-    """Return the ids of the shards that were merged into the segment's shard."""
+    """Return the ids of the shards that were merged into the shard that the journal stores in `segment`."""
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
 
 def _count_frozen_entries(segment: StoredSegment) -> int:
-    """Count the entries of earlier restarts that ended while the shard was still frozen. No replica has them."""
+    """Count the log entries from earlier restarts that ended before the node had resumed the shard.
+
+    These entries were never replicated, so they must not count when the log is compared with a replica.
+    """
     return sum(
         isinstance(entry, PrimaryRejoined) and entry.primary > segment.shard_id.primary for entry in segment.entries
     )
 
 
 def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
-    """Rebuild the shard that a segment stores. For a damaged segment, skip the entries that cannot be applied."""
+    """Rebuild a shard from its stored form in the journal. If the journal is damaged, skip invalid log entries."""
     shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits)
     shard.import_chunk(segment.contents)
     shard.epoch = segment.epoch

@@ -186,8 +186,9 @@ class Handoffs:
         return self._incoming.keys()
 
     def contains_job(self, job: JobId) -> bool:
-        """Return whether the job is in a shard that is moving between nodes. If so, a request for the job must be
-        retried.
+        """Return whether the job is in a shard that is moving between nodes.
+
+        If so, a request for the job must be retried.
         """
         incoming = self._incoming.values()
         frozen = (log.shard for log in self._shards if log.is_frozen)

@@ -154,8 +154,9 @@ class Rejoin:
                     )
 
     def close(self) -> None:
-        """Stop checking this node's shards, because the node has left the cluster. The backups will take the shards
-        over.
+        """Stop checking this node's shards, because the node has left the cluster.
+
+        The backups will take the shards over.
         """
         self._verifying.clear()
         self._retry_at_ms.clear()
