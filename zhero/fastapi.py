@@ -126,7 +126,8 @@ class _BackgroundJobs:
         # A WebSocket has no response to wait for.
         self._is_collecting = connection.scope["type"] == "http"
         if (stack := connection.scope.get(_ROUTE_EXIT_STACK)) is not None:
-            # Exit last: a dependency that was declared earlier can still fail the request, as in a failed commit.
+            # Enqueue after all other dependencies have exited, because a dependency that was declared earlier can still
+            # fail the request, for example when its commit fails.
             earlier = stack.pop_all()
             stack.push_async_exit(self._on_route_exit)
             stack.push_async_exit(earlier)
@@ -200,7 +201,7 @@ def _function_to_task(function: Callable[..., Any]) -> Task:
             f"{name} is not a function of this application's modules: define a function there that calls it, and pass "
             "that function"
         )
-    if _resolve(function) is not function:  # Workers find it by name, and would skip a wrapper.
+    if _resolve(function) is not function:  # Workers import the function by name, so they would skip a wrapper.
         raise ParamsInvalid(
             f"{name} names a different object than the function that was passed, so workers would run the wrong code: "
             "apply decorators with @ where the function is defined"

@@ -145,7 +145,8 @@ def _inject(context: EnqueueContext) -> None:
     propagate.inject(carrier)
     context.add_baggage(carrier.pop("baggage", ""))
     context.headers.update(carrier)
-    context.optional.update(carrier)  # a caller controls their size, and must not be able to fail the enqueue
+    # A remote caller controls the size of these headers, so oversized headers must not make the enqueue call fail.
+    context.optional.update(carrier)
 
 
 def _record_error(span: trace.Span, error: BaseException) -> str:

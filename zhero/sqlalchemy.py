@@ -132,14 +132,14 @@ def _is_aborted(connection: Connection) -> bool:
 
 @event.listens_for(Session, "after_commit", insert=True)
 def _on_commit(session: Session) -> None:
-    # Only mark it: the application's own after_commit listeners may still add jobs.
+    # Only record the commit here, because the application's own after_commit listeners may still add jobs.
     if (transaction := _innermost(session)) is not None:
         _pending.setdefault(transaction, _TransactionJobs()).committed = True
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _on_end(session: Session, transaction: SessionTransaction) -> None:
-    # Unlike the rollback events, this one also fires for close(), reset() and invalidate().
+    # Unlike the rollback events, "after_transaction_end" also fires for close(), reset() and invalidate().
     pending = _pending.pop(transaction, None)
     if pending is None or not pending.committed or not pending.jobs:
         return

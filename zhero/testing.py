@@ -294,7 +294,7 @@ class TestNode(Node):
             if time.monotonic() > deadline_s:
                 break
             await asyncio.sleep(0 if poll < SPIN_COUNT else POLL_S)
-        # not only the running ones: on a busy machine, a job may not have started
+        # List the waiting jobs as well as the running jobs, because on a busy machine a job may not have started.
         jobs = (await self.all_jobs()).values()
         running = [f"{job.name} ({job.id})" for job in jobs if job.state != "delayed"]
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")

@@ -298,7 +298,8 @@ def own_secret(*roots: Path) -> Secret:
     try:
         texts = [_read_key(file) for file in files if os.path.lexists(file)]
         if not texts:
-            # most processes know this directory, so concurrent starts agree on one key
+            # Generate the key in the last directory, which most processes use, so that processes that start together
+            # agree on one key.
             write_key_file(file.parent, generate())
             texts = [_read_key(file)]
         for file in files:

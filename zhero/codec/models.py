@@ -74,7 +74,7 @@ class RecordAdapter:
             for parameter in parameters
             if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
         ]
-        # These accept None whatever their annotation.
+        # A parameter whose default is None accepts None, whatever its annotation.
         self._nullable = {parameter.name for parameter in parameters if parameter.default is None}
 
     def is_instance(self, value: object) -> bool:

@@ -131,7 +131,7 @@ def _fail(result: Any, error: BaseException, redactor: Redactor, definition: Tas
 
 def _earlier_errors(job: Context) -> list[Any]:
     if job.attempt > 1:
-        with suppress(ZheroError):  # the history is not worth failing the attempt
+        with suppress(ZheroError):  # A failed lookup of earlier errors must not fail this attempt.
             return errors_of(job.node.job_sync(job.job_id))
     return []
 

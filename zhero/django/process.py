@@ -68,7 +68,8 @@ class Process:
         self._versions_expire_at_s = 0.0
 
     def _locked(self) -> threading.RLock:
-        # A hub works only in the process that opened it. Compare ids, because uWSGI forks without Python's hooks.
+        # A node or client works only in the process that opened it. Detect a fork by the process id, because uWSGI
+        # forks without calling Python's fork hooks.
         if self._pid != os.getpid():
             self._reset()
         return self._lock

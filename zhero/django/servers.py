@@ -58,7 +58,7 @@ def asgi(application: ASGIApplication) -> ASGIApplication:
 
 
 def _start() -> None:
-    # Tests and management commands may import wsgi.py, and must not become workers by that.
+    # Tests and management commands may import wsgi.py, and that import must not start a node.
     processes = [] if is_test() or is_client() else configured_processes()
     if processes:
         import_urlconf()

@@ -73,7 +73,7 @@ def _after_uwsgi_fork(uwsgi: Any, start: Callable[[], None]) -> None:
     def hook() -> None:
         if previous is not None:
             previous()
-        if uwsgi.worker_id() != 0:  # mules and spoolers run the hook too
+        if uwsgi.worker_id() != 0:  # uWSGI's helper processes (mules and spoolers) run the hook too.
             start()
 
     uwsgi.post_fork_hook = hook

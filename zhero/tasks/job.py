@@ -352,7 +352,8 @@ async def enqueue_from_shell(
     `params` holds arguments that are already parsed. `texts` holds arguments as raw text, which the node parses.
     """
     guesses = {name: guess_value(text) for name, text in texts.items()}
-    options = replace(job_options, typed=texts)  # even an empty `typed` marks the other arguments as JSON
+    # Even an empty `typed` shows the node that the other arguments came from JSON and may need parsing.
+    options = replace(job_options, typed=texts)
     (job,) = await enqueue_all(channel, task, [{**params, **guesses}], options)
     return job
 
@@ -484,7 +485,7 @@ class Job(Generic[R_co]):
             TimeoutError: The job did not finish in time. It is not cancelled.
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
-        # fast path: no timer, and no slot to free
+        # Fast path: there is no timeout, and the caller is not a job whose worker slot must be released.
         if timeout is None and self._pending is None and RUNNING.get(None) is None:
             return self._unpack_result(await self._channel.ask(AwaitResult(self._id)))
         return self._unpack_result(await self._wait_finished(timeout))

@@ -332,7 +332,8 @@ def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
     `running` is the value of that node setting. If it is 0, there is no limit, and the description is returned
     unchanged.
     """
-    # Internal tasks are exempt: a workflow that waits for its steps, for example, would keep them from running.
+    # Internal tasks are exempt from the limit. For example, a workflow's own job would otherwise use up the limit while
+    # it waits, and its steps could not run.
     if (
         not running
         or spec.scope == "all"

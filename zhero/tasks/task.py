@@ -231,7 +231,7 @@ class Task(TaskInternals):
         try:
             job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
         except ParamsInvalid:
-            # Entered only on error, because a context manager would slow down every enqueue.
+            # Enter the context manager only after an error, because it would slow down every enqueue call.
             with task.redacting_errors(params):
                 raise
         return job if task._signature.adapter.is_result_plain else task.typed([job])[0]

@@ -66,7 +66,7 @@ def report_finished(event: JobFinished) -> None:
 
     The job's primary calls this function.
     """
-    # No worker ran a step that could not start, so none has reported it.
+    # A workflow step that could not start never reached a worker, so no worker has reported its failure.
     default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:
         _send(FailureReport(event.task, display_id(event.job, event.key), event.attempt, event.failure or default))

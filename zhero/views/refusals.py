@@ -61,7 +61,8 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroErr
 
 
 def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
-    reported_id = parse_job_id(detail)  # Only the owner knows the id of a periodic task's run.
+    # For a periodic task, the owner of the delayed queue chooses the job's id and reports it in `detail`.
+    reported_id = parse_job_id(detail)
     ids = [format_job_id(job) for job in (jobs if reported_id is None or len(jobs) > 1 else [reported_id])]
     single = f"job {ids[0]} was" if ids else "the job was"
     subject = single if len(ids) < 2 else f"{len(ids)} jobs, of which the first is {ids[0]}, were"

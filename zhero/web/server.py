@@ -228,7 +228,7 @@ class DashboardServer:
             except OSError:  # out of file descriptors, or the client has gone
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
-            if self._slots.locked():  # idle and slow clients must not lock out the probes
+            if self._slots.locked():  # Idle and slow clients must not keep health probes from connecting.
                 stalest = next((candidate for candidate, is_busy in self._connections.items() if not is_busy), None)
                 if stalest is not None:
                     self._disconnect(stalest)
