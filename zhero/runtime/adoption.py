@@ -41,31 +41,31 @@ from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
-"""Delay of the first scan, so that nodes that start at the same time can lock their own slots first."""
+"""Delay before the first scan for orphaned journals. It lets nodes that start together lock their journals first."""
 JOINING_SCAN_INTERVAL_S = 0.5
-"""Time between scans while this node waits for its former peers."""
+"""Time between scans for orphaned journals while this node waits for the members that it knew before its restart."""
 SCAN_INTERVAL_S = 5.0
 SCAN_AFTER_DEPARTURE_S = 0.5
-"""Delay of the scan after a member has left or died. Its process releases its slot last."""
+"""Delay between a member's departure and the scan for orphaned journals. A process unlocks its journal last."""
 RETRY_INTERVAL_S = 60.0
-"""Time before the next attempt on a slot that could not be used or still has a journal after recovery."""
+"""Time before another attempt to recover an orphaned journal that could not be used or was not emptied."""
 RECOVERY_POLL_S = 0.05
 RECONCILE_TIMEOUT_S = 10.0
-"""Time, on top of `solo_after`, for a recovery node to find out which shards it is still the primary of."""
+"""Time for a recovery node to find out which shards it is still the primary of. `solo_after` is added to it."""
 HANDOFF_TIMEOUT_S = 5.0
-"""Time for a recovery node to leave. Jobs that it has not handed off stay in its journal for a later attempt."""
+"""Time limit for a recovery node to hand off its jobs. Remaining jobs stay in the journal for a later attempt."""
 SHUTDOWN_GRACE_S = 2.0
-"""Time for recovery nodes to finish reconciling once this node starts to leave."""
+"""Time that recovery nodes still get to find out which shards they own, once the regular node starts to leave."""
 RECOVERY_NODES_MAX_COUNT = 8
 """Limit on concurrent recovery nodes. Each needs four threads and a connection to every member."""
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
 def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
-    """Return whether a second node in this process could be an ordinary member. This node listens at `endpoint`.
+    """Return whether this process can run temporary extra nodes (recovery nodes) to recover orphaned journals.
 
     A recovery node listens on a random port, which all members must be able to reach. It would also count towards a
-    majority, so there are no recovery nodes in majority mode.
+    majority, so there are no recovery nodes in majority mode. `endpoint` is the address of the regular node.
     """
     host, port = parse_endpoint(config.bind) or ("", 0)
     _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
@@ -76,14 +76,14 @@ def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bo
 
 
 class JournalAdopter:
-    """A background task that scans for orphaned journals and recovers them.
+    """A background task that finds journals which no process uses, and moves their jobs into the cluster.
 
     Args:
-        setup: The setup of the node in this process.
-        roots: Returns the directories that contain slots.
+        setup: The setup of the regular node in this process.
+        roots: Returns the directories that contain the numbered data directories (slots).
         durability: The durability level of this node's own journal.
         members: Returns this node's member list.
-        is_waiting_for_peers: Returns whether this node still waits for its former peers.
+        is_waiting_for_peers: Returns whether this node still waits for the members that it knew before its restart.
     """
 
     def __init__(
@@ -109,28 +109,31 @@ class JournalAdopter:
         self._watcher: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start scanning."""
+        """Start scanning for orphaned journals in the background."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
     def scan_soon(self) -> None:
-        """Scan early, because a member has left or died."""
+        """Scan for orphaned journals earlier than planned, because a member has left or died."""
         self._scan_requested.set()
         self._expect_recovery()
 
     def is_recovering(self) -> bool:
-        """Return whether a slot may have jobs or results that no member knows yet."""
+        """Return whether an orphaned journal may still contain jobs or results that no member knows about."""
         return time.monotonic() < self._recovering_until and not self._stopping.is_set()
 
     def stop(self) -> None:
-        """Stop scanning. Running recovery nodes may finish their handoff, since aborting it would run jobs twice."""
+        """Stop scanning for orphaned journals.
+
+        A recovery that is in progress may finish handing off its jobs, because aborting it would run jobs twice.
+        """
         if not self._stopping.is_set():
             self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
             self._stopping.set()
             self._scan_requested.set()
 
     async def close(self) -> None:
-        """Stop scanning, and wait until all recovery nodes are closed."""
+        """Stop scanning for orphaned journals, and wait until every recovery in progress has ended."""
         self.stop()
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
@@ -191,10 +194,10 @@ class JournalAdopter:
                         await self._stopping.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
-        """Return whether each journal belongs to a regular member, ignoring those whose recovery is postponed.
+        """Return whether every journal on this host belongs to a regular member, so that nothing is left to recover.
 
-        A lock proves nothing: its holder may be a node that has not joined yet, or a recovery node that is still
-        handing off.
+        Journals whose recovery has been postponed are ignored. A locked directory is not enough: the process that holds
+        the lock may be a node that has not joined yet, or a recovery node that is still handing off jobs.
         """
         now, in_recovery = time.monotonic(), {recovery_node.folder for recovery_node in self._recovery_nodes}
         pids = [
@@ -208,7 +211,10 @@ class JournalAdopter:
     # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
-        """Lock and return the orphaned slots that need a recovery node. This blocks, so it runs in a thread."""
+        """Lock and return the data directories whose journals need recovery.
+
+        This call blocks, so run it in a thread.
+        """
         orphans: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
@@ -231,7 +237,7 @@ class JournalAdopter:
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 
     async def _run_recovery_nodes(self) -> None:
-        """Start the recovery nodes, wait until they have reconciled their shards, and hand off their jobs."""
+        """Run one temporary node for each orphaned journal, until that node has handed off the journal's jobs."""
         # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
         if not self._stopping.is_set():
@@ -275,7 +281,7 @@ class _RecoveryNode:
         self._is_open = False
 
     async def open(self) -> None:
-        """Join the cluster. On failure, log a warning and leave the journal unchanged."""
+        """Open the orphaned journal and join the cluster. On failure, log a warning and leave the journal unchanged."""
         LOG.info("· recovering orphaned journal path=%s", self._data_dir.folder)
         try:
             await self._driver.open(self._stack)
@@ -288,7 +294,10 @@ class _RecoveryNode:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the node knows which shards it is still the primary of, or is not open."""
+        """Whether this recovery node knows which shards it is still the primary of.
+
+        Also true if the node is not open.
+        """
         return not self._is_open or self._driver.is_settled
 
     def _handle_event(self, event: EngineEvent) -> None:
@@ -296,7 +305,10 @@ class _RecoveryNode:
             self._driver.leave(0)
 
     async def hand_off(self, alive: Collection[NodeId]) -> bool:
-        """Leave the cluster and unlock the slot. Return whether the journal is kept because it is still needed."""
+        """Hand off the jobs, leave the cluster and unlock the data directory.
+
+        Return whether the journal is still needed.
+        """
         if self._is_open:
             await self._driver.leave(HANDOFF_TIMEOUT_S)
             self._is_open = False
@@ -306,7 +318,7 @@ class _RecoveryNode:
         return is_needed
 
     async def close(self) -> None:
-        """Close the node and unlock the slot without a handoff."""
+        """Close this recovery node and unlock its data directory, without handing off any jobs."""
         self._is_open = False
         await self._stack.aclose()
         self._data_dir.close()
@@ -319,7 +331,7 @@ class _RecoveryNode:
 
 
 def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
-    """Return whether the journal still has something to recover. If it does not, remove it."""
+    """Return whether the journal still has data to recover. Remove the journal if it has no such data."""
     from .journal.orphans import inspect_journal, remove_journal
 
     summary = inspect_journal(data_dir.folder)
@@ -331,7 +343,7 @@ def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> boo
 
 
 def _errors_only_logger() -> logging.Logger:
-    """Return a logger for recovery nodes, whose routine joining and leaving is not worth logging."""
+    """Return a logger that logs only errors. Recovery nodes use it, so that their joining and leaving is not logged."""
     logger = logging.Logger("zhero", logging.ERROR)
     logger.parent = LOG
     return logger

@@ -1,8 +1,8 @@
-"""The single event loop timer behind all of the engine's timeouts.
+"""The single event loop timer that triggers all of the engine's timeouts.
 
-Any input can move the engine's next deadline, but computing that deadline costs as much as running a job. So an input
-only calls `Alarm.check_soon`. The deadline is computed after the job is on its way, at most once per
-`CHECK_INTERVAL_MS`.
+Any message, call or job result can change the engine's next deadline, but computing that deadline costs as much as
+running a job. So after such an event the driver only calls `Alarm.check_soon`. The deadline is computed a little later,
+when the job has been sent to its worker, and at most once per `CHECK_INTERVAL_MS`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from collections.abc import Callable
 from .clock import Clock
 
 CHECK_INTERVAL_MS = 5
-"""Time between deadline checks while inputs keep arriving. A new, earlier deadline can be missed by this much."""
+"""Time between computations of the engine's next deadline on a busy node. A timeout can be late by this much."""
 CHECK_DELAY_MS = 2
-"""Time from the first input after a pause to the deadline check. By then the job has reached another process."""
+"""Delay before an idle node that gets work recomputes its deadline. The new job is sent to its worker first."""
 
 
 class Alarm:
-    """A one-shot timer on the running loop. Its callback must set it again."""
+    """A timer on the running event loop that fires once. The callback must set the timer again if needed."""
 
     def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -37,7 +37,7 @@ class Alarm:
             self._reschedule(deadline_ms)
 
     def check_soon(self, now_ms: int) -> None:
-        """Make sure that the timer fires soon, because an input may have moved the deadline closer."""
+        """Make the timer fire soon, because a message or call may have given the engine an earlier deadline."""
         if self._at_ms is None or self._at_ms > now_ms + CHECK_INTERVAL_MS:
             self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms + CHECK_DELAY_MS))
 

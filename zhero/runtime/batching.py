@@ -1,11 +1,12 @@
-"""Merge the enqueues of many callers into one engine call.
+"""Merge the enqueue calls of many callers into one engine call.
 
-An enqueue costs the engine almost as much for one job as for a hundred. So while one caller is already waiting, further
-enqueues that arrive in the same loop iteration with the same task and options are submitted as one batch. Each caller
-still gets the answer for its own job. Other kinds of call are submitted after the batches that precede them.
+An enqueue call costs the engine almost as much for one job as for a hundred. So while one caller is already waiting,
+further enqueue calls are submitted as one batch if they arrive in the same loop iteration and have the same task and
+options. Each caller still gets the answer for its own job. Any other kind of call is submitted after the batches that
+precede it.
 
-This module does not know task definitions and relies on the engine's answer instead: a duplicate (`unique`) job is
-answered with the id of the existing job, and a batch for a periodic task is refused.
+This module does not know the task definitions, and relies on the engine's answer instead. The engine answers a
+duplicate (`unique`) job with the id of the existing job, and refuses a batch for a periodic task.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried")
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "replaces", "follows", "unique", "steps", "result_step")
-"""The remaining fields of `Enqueue`, except `jobs`. A call that sets any of them is never batched."""
+"""Fields of `Enqueue` that prevent batching: a call that sets any of these fields is submitted alone."""
 
 _get_shared_fields, _get_unbatchable_fields = attrgetter(*SHARED_FIELDS), attrgetter(*UNBATCHABLE_FIELDS)
 
@@ -41,12 +42,14 @@ def batch_key(call: Enqueue, unbatched_tasks: Container[str] = ()) -> Hashable |
 
 
 class EnqueueBatch:
-    """One `Enqueue` call for many callers. It has the methods of a future, and splits the answer among the callers.
+    """A single `Enqueue` call that contains the jobs of many callers.
+
+    The batch has the methods of a future. When it receives the engine's answer, it gives each caller its own part.
 
     Args:
         first: The call that starts the batch.
         waiter: The future for the answer to `first`.
-        resubmit: Submits one caller's job on its own.
+        resubmit: Submits one caller's job as a separate call.
     """
 
     def __init__(self, first: Enqueue, waiter: Waiter, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
@@ -56,7 +59,7 @@ class EnqueueBatch:
         self._size_bytes = len(first.jobs[0][1])
 
     def try_add(self, call: Enqueue, waiter: Waiter) -> bool:
-        """Add a single-job call and its future. Return False if the batch is full."""
+        """Add an enqueue call for one job, and the caller's future, to the batch. Return False if the batch is full."""
         size_bytes, count = self._size_bytes + len(call.jobs[0][1]), len(self._waiters)
         if count >= JOBS_MAX_COUNT or size_bytes > PARAMS_MAX_BYTES:
             return False
@@ -107,10 +110,10 @@ def fail_waiter(waiter: Waiter | EnqueueBatch, error: BaseException) -> None:
 
 
 class Batcher:
-    """The batches of the current loop iteration.
+    """A collector that groups the enqueue calls of the current event loop iteration into batches.
 
     Attributes:
-        batches: The batches, in the order of their first jobs.
+        batches: The batches, in the order in which they were started.
     """
 
     def __init__(self, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
@@ -119,9 +122,9 @@ class Batcher:
         self._open: dict[Hashable, EnqueueBatch] = {}
 
     def add(self, key: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
-        """Add a call to the open batch with its `batch_key`. Return whether that required a new batch.
+        """Add an enqueue call to the batch that has the same `key`. Return True if a new batch had to be started.
 
-        With `in_order`, the call may join only the newest batch, so that it overtakes no other call.
+        With `in_order`, the call may join only the newest batch, so that it is not submitted before an earlier call.
         """
         batch = self._open.get(key)
         if batch is not None and (not in_order or batch is self.batches[-1]) and batch.try_add(call, waiter):
@@ -131,7 +134,7 @@ class Batcher:
         return True
 
     def take(self) -> list[EnqueueBatch]:
-        """Remove and return all batches. Later calls start new ones."""
+        """Remove and return all batches. Calls that are added afterwards go into new batches."""
         taken, self.batches = self.batches, []
         self._open.clear()
         return taken

@@ -1,7 +1,8 @@
-"""Run blocking calls in threads, off the event loop.
+"""Run blocking calls in threads, so that they do not block the event loop.
 
-`asyncio.to_thread` does not suit opening and closing a node. Its threads live as long as the loop, which belongs to the
-application, and they stop before the `atexit` functions, from which a program may still stop its node.
+`asyncio.to_thread` is not suitable for opening and closing a node, for two reasons. Its threads live as long as the
+application's event loop. They also stop before the `atexit` functions run, and a program may stop its node from such a
+function.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
 
 
 class WorkerThread:
-    """A daemon thread that runs calls one at a time until `stop`. It keeps working during interpreter shutdown."""
+    """A daemon thread that runs functions one at a time until `stop` is called, even during interpreter shutdown."""
 
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
@@ -53,7 +54,7 @@ class WorkerThread:
         self._thread.start()
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue a call, and return a future for its result on the running loop."""
+        """Queue a function to run in the thread, and return an asyncio future for its result."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         self._calls.put(partial(_call, function, future, loop))

@@ -1,8 +1,8 @@
-"""Pass calls from the node's own process to the engine, and route its replies back.
+"""Pass calls from the node's own process to the engine, and deliver the engine's replies to the callers.
 
-A call on the node's loop is a plain function call into the engine, and returns at once if the answer is ready. Enqueues
-that arrive while another enqueue is waiting are merged (see `batching.py`). Calls from other threads arrive through a
-`Mailbox`.
+A call on the node's event loop is a plain function call into the engine, and returns at once if the answer is ready.
+Enqueue calls that arrive while another enqueue call is waiting are merged (see `batching.py`). Calls from other threads
+arrive through a `Mailbox`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ CALLS_PER_ITERATION = 100
 
 
 class Callers:
-    """The pending calls of this process. Calls are accepted between `open` and `close`.
+    """The calls from this process to the engine that still wait for an answer.
+
+    Calls are accepted between `open` and `close`.
 
     Args:
         submit: Passes a call and its reference number to the engine, applies the effects, and schedules a driver step
-            if one is needed. Replies may arrive before it returns. It is also called from within `on_loop_iteration`
-            and `on_reply`.
-        wake: Schedules a driver step.
+            if one is needed. Replies may arrive before `submit` returns. It is also called from within
+            `on_loop_iteration` and `on_reply`.
+        wake: Schedules a driver step, the loop callback that passes pending work to the engine.
         abandon: Notifies the engine that the caller with this reference number has stopped waiting.
         not_running_error: Creates the error for a call that arrives before `open` or after `close`.
 
@@ -67,7 +69,10 @@ class Callers:
         self.mailbox.open()
 
     def define(self, specs: list[TaskSpec]) -> None:
-        """Exclude unique tasks from batching: a batch's `NOT_ACCEPTED` answer lacks the id that each job got."""
+        """Record which tasks have the `unique` option, so that their enqueue calls are never batched.
+
+        The reason is that a `NOT_ACCEPTED` answer to a batch does not contain the id that each job was given.
+        """
         self._unbatched_tasks = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
@@ -83,7 +88,7 @@ class Callers:
 
     @property
     def has_batches(self) -> bool:
-        """Whether batches are waiting for `on_loop_iteration`."""
+        """Whether there are batches of enqueue calls that have not been submitted to the engine yet."""
         return bool(self._batcher.batches)
 
     async def ask(self, call: Call) -> Answer:
@@ -129,14 +134,20 @@ class Callers:
         return answer
 
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
-        """Submit a call after all earlier calls, and return its future. The call is never abandoned."""
+        """Submit a call to the engine after all earlier calls, and return the future for its answer.
+
+        Cancelling the future does not withdraw the call from the engine.
+        """
         self._flush_batches()
         future: asyncio.Future[Answer] = self._loop.create_future()
         self._submit_for(call, future)
         return future
 
     def on_loop_iteration(self) -> None:
-        """Submit the batches of the finished loop iteration. This is never called from within `submit`."""
+        """Submit the enqueue calls that were batched in the last loop iteration.
+
+        Never call this from within `submit`.
+        """
         self._calls_since_yield = 0
         self._has_many_callers = False
         if batches := self._batcher.batches:
@@ -175,7 +186,7 @@ class Callers:
                     waiter.on_cancel(self._loop, partial(self._forget, ref))
 
     def _merge_enqueues(self, thread_calls: list[ThreadCall]) -> list[ThreadCall | EnqueueBatch]:
-        """Return the calls, with each run of consecutive, compatible enqueues replaced by one batch.
+        """Return the calls as a new list in which consecutive, compatible enqueue calls are merged into batches.
 
         Only consecutive calls are merged, because a thread that does not wait for each answer relies on their order.
         """

@@ -1,11 +1,12 @@
-"""The node's clock: integer milliseconds that look like wall time but never jump.
+"""The node's clock: it counts milliseconds since the epoch like the wall clock, but never jumps.
 
-The wall clock is read once at startup, and the boot-time clock is added to it from then on. Setting the wall clock (by
-NTP or by hand) therefore moves no deadline. Time spent in suspend counts, so a job that became due during a suspend
-runs on waking. Without a boot-time clock the monotonic clock is used; on macOS it also counts suspend.
+The wall clock is read once at startup. From then on, the time advances with the system's boot-time clock. Changing the
+wall clock (by NTP or by hand) therefore moves no deadline. The clock also advances while the machine is suspended, so a
+job that became due meanwhile runs when the machine wakes up. On systems without a boot-time clock the monotonic clock
+is used, which on macOS also advances during a suspend.
 
-The current wall clock is used only to convert `run_at` into a delay, for display, and for cron tasks, which follow it
-when it is set (see `Clock.wall_offset_ms`).
+The current wall clock is used for only three things: to convert `run_at` into a delay, for display, and for cron tasks,
+which follow changes of the wall clock (see `Clock.wall_offset_ms`).
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from functools import partial
 
 NS_PER_MS = 1_000_000
 READ_GAP_MAX_NS = 1_000_000
-"""Longest gap between the readings of two clocks for which they can still be compared."""
+"""Maximum time between reading the steady clock and the wall clock. Readings further apart are not compared."""
 ROUNDING_NS = 1_000
-"""Margin added to a duration before conversion to float seconds. It exceeds the rounding error for ten years."""
+"""Margin that is added to a sleep time, so that rounding to float seconds cannot shorten sleeps of up to ten years."""
 
 
 def _select_steady_clock() -> Callable[[], int]:
@@ -59,7 +60,10 @@ class Clock:
         self._origin_ns = wall + self._skipped_ns - steady_ns()
 
     def now_ms(self) -> int:
-        """Return the engine time, from any thread. It never decreases and is rounded down, so nothing is due early."""
+        """Return the node's current time in milliseconds. Any thread may call this.
+
+        The value never decreases. It is rounded down, so that no deadline is reached early.
+        """
         now = (self._origin_ns + self._steady_ns()) // NS_PER_MS
         if now < self._last_ms:
             return self._last_ms
@@ -72,9 +76,9 @@ class Clock:
         self._skipped_ns += ms * NS_PER_MS
 
     def wall_offset_ms(self) -> int | None:
-        """Return the wall clock minus `now_ms`, or None if the two could not be read close enough together.
+        """Return how far the wall clock is ahead of `now_ms`, or None if reading the two clocks took too long.
 
-        The offset is 0 until the wall clock is set. Skipped time counts for both clocks.
+        The offset is 0 until the system's wall clock is changed. `skip` does not affect the offset.
         """
         before_ns = self._steady_ns()
         wall_ns = self._wall_ns()
@@ -83,10 +87,10 @@ class Clock:
         return (wall_ns + self._skipped_ns - self._origin_ns - before_ns) // NS_PER_MS
 
     def wall_ms(self) -> float:
-        """Return the current wall clock in milliseconds since the epoch. `run_at` is measured against it."""
+        """Return the wall clock time in milliseconds since the epoch. A job's `run_at` is compared with this time."""
         return self._wall_ns() / NS_PER_MS
 
     def seconds_until(self, at_ms: int) -> float:
-        """Return how long to sleep until `now_ms() >= at_ms`. It is never too short, and at most 1 us too long."""
+        """Return how many seconds to sleep until `now_ms() >= at_ms`, rounded up by at most one microsecond."""
         remaining_ns = at_ms * NS_PER_MS - (self._origin_ns + self._steady_ns())
         return (remaining_ns + ROUNDING_NS) / 1e9 if remaining_ns > 0 else 0.0

@@ -49,9 +49,9 @@ T = TypeVar("T")
 LOOP_CHECK_INTERVAL_S = 1.0
 """How often a thread that waits for the node checks whether the node's loop has been closed."""
 JOIN_MAX_S = 5.0
-"""How long `stop` waits for the thread of a closed node. Threads left behind by jobs can keep it alive."""
+"""How long `stop` waits for the node's thread to exit. Threads that jobs left running can delay that exit."""
 EXIT_NOTICE_AFTER_S = 2.0
-"""Time after which a drain at program exit logs why the process is still running."""
+"""Time after which a node that finishes its jobs at program exit logs why the process is still running."""
 
 
 class NodeState(Enum):
@@ -75,12 +75,12 @@ TRANSITIONS: dict[NodeState, tuple[NodeState, ...]] = {
     NodeState.CLOSED: (),
     NodeState.FORKED: (),
 }
-"""The allowed successors of each state. Any other transition is a bug."""
+"""The states that may follow each state. Any other transition is a bug."""
 _PAST_RUNNING = (NodeState.DRAINING, NodeState.CLOSING, NodeState.CLOSED, NodeState.FORKED)
 
 
 class StartAborted(NotRunning):
-    """The caller that began the start was cancelled. Another caller may start the node again."""
+    """Raised when the caller that was starting the node is cancelled. Another caller may start the node again."""
 
 
 class Lifecycle:
@@ -120,7 +120,7 @@ class Lifecycle:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = self._thread_id = 0  # the process and thread that run the loop
         self._thread: threading.Thread | None = None  # set if the node has its own thread
-        # set otherwise, because a loop holds only weak references to tasks
+        # Set if the node runs on the application's loop, which holds only weak references to its tasks.
         self._task: asyncio.Task[None] | None = None
         self._driver: Driver | None = None
         self._stop_requested = asyncio.Event()
@@ -173,7 +173,9 @@ class Lifecycle:
             raise
 
     def start(self) -> None:
-        """Start the node on a new loop in its own thread, or wait for a start that is already in progress.
+        """Start the node on a new event loop in a new thread.
+
+        If the node is already starting, wait until it has started.
 
         Raises:
             NotRunning: The node is stopping or has stopped, or waiting would block the loop on which it is starting.
@@ -201,7 +203,10 @@ class Lifecycle:
                 raise
 
     def _claim_start(self) -> bool:
-        """Move from NEW to STARTING. Return whether this caller did so, and must therefore start the node."""
+        """Change the state from NEW to STARTING.
+
+        Return whether this call changed it, so the caller must start the node.
+        """
         program_exit.register(self)  # first, so that a forked child replaces the lock even if it is held
         with self._lock:
             if self.state is NodeState.NEW:
@@ -221,7 +226,10 @@ class Lifecycle:
             self._fail_start(opened, error)  # the event loop could not be created
 
     def _fail_start(self, opened: Future[None], error: Exception | None = None) -> None:
-        """Return to NEW if this start is still in progress. Everything that it opened must already be closed."""
+        """Reset the state to NEW after a failed attempt to start, unless that attempt is already over.
+
+        The caller must first close everything that the attempt has opened.
+        """
         with self._lock:
             if self.state is not NodeState.STARTING or self._opened is not opened:
                 return
@@ -280,7 +288,10 @@ class Lifecycle:
         return answer.lost
 
     async def _close(self) -> BaseException | None:
-        """Close everything in reverse order of opening. Return the error, if there was one."""
+        """Close the node's resources in reverse order of opening.
+
+        Return the exception if closing fails, or else None.
+        """
         try:
             await self._stack.aclose()
         except GeneratorExit:
@@ -304,13 +315,14 @@ class Lifecycle:
 
     @property
     def is_on_loop(self) -> bool:
-        """Whether the calling code runs in the thread of the node's loop, and the loop is running."""
+        """Whether the node's event loop is running, and the calling code is in that loop's thread."""
         return threading.get_ident() == self._thread_id and self._loop is not None and self._loop.is_running()
 
     def stop_within(self, timeout_s: float) -> Future[int] | None:
-        """Request a stop without waiting for it.
+        """Ask the node to stop within `timeout_s` seconds, and return without waiting.
 
-        A node that is starting stops as soon as it is up. If there are several requests, the earliest deadline applies.
+        A node that is starting stops as soon as it has started. If there are several requests, the earliest deadline
+        applies.
 
         Returns:
             A future that resolves, once the node is closed, to the number of accepted jobs that will not run. None if
@@ -382,19 +394,22 @@ class Lifecycle:
     # --- shutdown from outside the task -------------------------------------------------------------------------------
 
     def on_heartbeat_failure(self) -> None:
-        """Stop the node because its heartbeat thread has stopped, so peers will declare it dead."""
+        """Stop the node because its heartbeat thread has ended.
+
+        Without heartbeats, the peers will declare the node dead.
+        """
         if self._loop is not None and self._loop.is_closed():
             self._close_after_loop_closed()
         else:
             self.fail("its heartbeat thread stopped")
 
     def fail(self, reason: str) -> None:
-        """Record why the node cannot continue, and stop it without draining."""
+        """Record why the node cannot continue, and stop the node without waiting for its running jobs."""
         self.failure = reason
         self.stop_within(0)
 
     def _close_after_loop_closed(self) -> None:
-        """Close the node's resources on a new loop in a new thread, because its own loop has been closed."""
+        """Close the node's resources in a new thread with a new event loop, because the node's loop has been closed."""
         with self._lock:
             if self.state is NodeState.STARTING:
                 self._start_thread("zhero-end", self._close_starting_node)
@@ -413,7 +428,7 @@ class Lifecycle:
         self._finish(0, asyncio.run(self._close()))
 
     def _run_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run the node's idle loop in a new thread until the node is closed, so that the stop request is handled."""
+        """Run the node's event loop, which is not running now, in a new thread, so that the node can shut down."""
 
         def run_loop() -> None:
             waiting = self.wait_closed()
@@ -431,12 +446,12 @@ class Lifecycle:
         self._thread = thread  # only now can it be joined
 
     def begin_exit(self) -> None:
-        """Start draining, because the program has ended without stopping this node."""
+        """Start a graceful shutdown, because the program has ended without stopping this node."""
         if self.stop_within(self._drain_s) is not None and self._loop is not None and not self._loop.is_running():
             self._run_idle_loop(self._loop)
 
     def finish_exit(self) -> None:
-        """Wait for the drain that `begin_exit` started."""
+        """Wait until the graceful shutdown that `begin_exit` started is complete."""
         closed = self.stop_within(self._drain_s)
         if closed is None:
             return
@@ -459,6 +474,6 @@ class Lifecycle:
 async def _result_of(future: Future[T]) -> T:
     """Await a concurrent future on any loop. Cancelling the wait does not cancel the future."""
     wrapped = asyncio.wrap_future(future)
-    # Or asyncio reports it as never retrieved.
+    # Retrieve the exception, or asyncio would report it as never retrieved.
     wrapped.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(wrapped)

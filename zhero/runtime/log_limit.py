@@ -1,8 +1,9 @@
 """Write engine events to the log, with a rate limit that keeps peers from filling the disk.
 
-Lines about jobs are not limited, because the application controls their number (`announce`). Lines about the cluster
-are, because a faulty peer can invent any number of members that join and leave. Each window of `WINDOW_S` has at most
-`LINES_MAX_COUNT` such lines, a count of the suppressed ones, and one line per misbehaving peer.
+Log lines about jobs are not limited, because the application controls their number with the `announce` option. Lines
+about the cluster are limited, because a faulty peer can invent any number of members that join and leave. In each
+period of `WINDOW_S`, the log gets at most `LINES_MAX_COUNT` cluster lines, a count of the suppressed lines, and one
+line per misbehaving peer.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ from ..views.log import format_event, printable
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
-"""Limit on cluster log lines per window. It allows hundreds of nodes to join and leave within a minute."""
+"""Maximum number of log lines about the cluster per `WINDOW_S`. It allows hundreds of nodes to join and leave."""
 MISBEHAVED_MAX_COUNT = 1_000
-"""Limit on the misbehaving peers that are remembered. When it is reached, all of them are forgotten."""
+"""Maximum number of misbehaving peers that are remembered to avoid repeated warnings. Then the record is cleared."""
 RATE_LIMITED_EVENTS = (
     *(
         MembershipConfirmed,
@@ -93,7 +94,7 @@ class EventLogger:
         self._count = self._suppressed_count = 0
 
     def log(self, event: EngineEvent) -> None:
-        """Log the event if it has a line, and pass crashed and lost jobs to error trackers."""
+        """Log the event if its type has a log message. Also report crashed and lost jobs to error trackers."""
         extra = None
         if isinstance(event, JobFinished):
             report_finished(event)
@@ -108,7 +109,7 @@ class EventLogger:
             self._log.warning("%s", printable(text))
 
     def close(self) -> None:
-        """Log the number of lines suppressed so far, if any, and reset it."""
+        """Log how many log lines the rate limit has suppressed, if any, and reset that count."""
         if self._suppressed_count:
             self._log.warning("! cluster log lines were suppressed count=%d", self._suppressed_count)
             self._suppressed_count = 0
@@ -122,7 +123,7 @@ class EventLogger:
         return self._count_and_check_limit(now)
 
     def _count_and_check_limit(self, now: float) -> bool:
-        """Count one line, and return whether it exceeds the limit of the current window."""
+        """Count one log line, and return whether the rate limit for the current period is now exceeded."""
         if now - self._window_started_at >= WINDOW_S:
             self.close()
             self._window_started_at, self._count = now, 0
@@ -137,7 +138,7 @@ class EventLogger:
         return True
 
     def _check_recently_logged(self, peer: Incarnation, now: float) -> bool:
-        """Return whether the peer's misbehavior was logged within the last window. If not, record it as logged now."""
+        """Return whether this peer's misbehavior was logged in the last `WINDOW_S`. If not, record it as logged now."""
         if now - self._misbehavior_logged_at.get(peer, -WINDOW_S) < WINDOW_S:
             return True
         if len(self._misbehavior_logged_at) >= MISBEHAVED_MAX_COUNT:

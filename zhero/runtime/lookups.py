@@ -1,6 +1,7 @@
-"""Hold back "unknown job" while journals are still to be recovered, because the job may be in one of them.
+"""Delay the answer "unknown job" while orphaned journals are being recovered, because the job may be in one of them.
 
-A lookup that finds its job is answered at once. One that finds nothing is repeated until the recovery is over.
+A *lookup* is a call that refers to a job by its id. A lookup that finds its job is answered at once. A lookup that
+finds nothing is repeated until the recovery is over.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from ..core.schema.requests import (
 
 LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 RECOVERY_WAIT_S = 15.0
-"""How long a lookup waits for the recovery at most."""
+"""Maximum time for which the answer "unknown job" is delayed while orphaned journals are being recovered."""
 REPEAT_S = 0.2
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup that began during a recovery.
+    """A call that looks up a job by its id, and that began while orphaned journals were being recovered.
 
     Attributes:
-        is_last_try: Whether the recovery was over when the lookup was last repeated.
+        is_last_try: Whether the recovery was over when the call was last repeated.
     """
 
     call: Call
@@ -45,10 +46,12 @@ class _Lookup:
 
 
 class HeldLookups:
-    """The lookups of this process and its clients that began during a recovery. Use it on the node's loop only.
+    """The job lookups that are repeated until their job is found or all orphaned journals have been recovered.
+
+    The lookups come from this process and from its clients. Use this object only on the node's event loop.
 
     Attributes:
-        is_recovering: Returns whether journals are still to be recovered. None on a node that recovers none.
+        is_recovering: Returns whether journals remain to be recovered. None if this node never recovers journals.
         pending: The unanswered lookups, by caller.
     """
 
@@ -57,12 +60,12 @@ class HeldLookups:
         self.pending: dict[Hashable, _Lookup] = {}
 
     def on_call(self, caller: Hashable, call: Call, repeat: Callable[[], None]) -> None:
-        """Track a lookup that is about to reach the engine. `repeat` gives it to the engine again."""
+        """Record a job lookup that is about to be passed to the engine. `repeat` submits the same lookup again."""
         if caller not in self.pending and self._may_be_incomplete():
             self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
 
     def holds(self, caller: Hashable, answer: Answer) -> bool:
-        """Return whether to drop this answer, because the lookup will be repeated."""
+        """Return whether to withhold this answer, because the job was not found and will be looked up again."""
         lookup = self.pending.get(caller)
         if lookup is None:
             return False

@@ -1,6 +1,6 @@
-"""Carry calls from other threads to the node's event loop.
+"""Pass calls from other threads to the node's event loop.
 
-Threads append their calls to a deque, and one wakeup of the loop serves all calls that have arrived by then.
+Threads append their calls to a deque. The loop is woken once, and then handles all calls that have arrived.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from ..errors import NotRunning
 
 
 class ThreadCall(Future[Answer]):
-    """A call from another thread, and the future for its answer.
+    """An engine call from another thread. The object is also the future for the call's answer.
 
-    The thread can cancel it at any time, so an answer that arrives too late is dropped.
+    The thread can cancel the future at any time. An answer that arrives after that is dropped.
     """
 
     call: Call
@@ -67,14 +67,20 @@ class Mailbox:
         self._loop = asyncio.get_running_loop()
 
     def close(self) -> None:
-        """Fail all undelivered calls. Call this on the loop, or after the loop has been closed."""
+        """Fail all calls that have not reached the engine.
+
+        Call this on the event loop, or after the loop was closed.
+        """
         self._loop = None
         while self._collected:
             self._refuse(self._collected.popleft())
         self._collect()
 
     def put(self, call: Call) -> Future[Answer]:
-        """Submit a call from any thread, and return the future for its answer. Cancel it to abandon the call."""
+        """Submit a call from any thread, and return the future for its answer.
+
+        Cancelling the future abandons the call.
+        """
         thread_call = ThreadCall()
         thread_call.call = call
         loop = self._loop

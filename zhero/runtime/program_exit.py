@@ -46,7 +46,7 @@ _finalizer_pid = 0
 
 
 def register(node: RunningNode) -> None:
-    """Drain the node at exit, and notify it in the child after a fork."""
+    """Arrange for the node to shut down gracefully at program exit, and for `after_fork` to run in forked children."""
     global _finalizer_pid
     _nodes.add(node)
     process = sys.modules.get("multiprocessing.process")
@@ -69,14 +69,17 @@ def _after_fork() -> None:
 
 
 def _before_multiprocessing_exit() -> None:
-    """Drain before a `multiprocessing` child closes its queues and pools, which it does before it joins its threads."""
+    """Shut the nodes down gracefully before a `multiprocessing` child process closes its queues and pools.
+
+    Such a process closes them before it waits for its threads, so the usual exit hook would run too late.
+    """
     # Other threads may wait for the main thread to end, so they cannot be joined here. `_shutdown` drains after them.
     if _nodes and all(_is_pool_thread(thread) for thread in _program_threads()):
         _drain()
 
 
 def _shutdown() -> None:
-    """Replace `threading._shutdown`: postpone the exit hooks of the pools until the nodes have drained."""
+    """Run instead of `threading._shutdown`, and keep thread and process pools usable until all nodes have stopped."""
     if not _nodes:
         _python_shutdown()
         return
@@ -97,7 +100,10 @@ def _shutdown() -> None:
 
 
 def _is_pool_hook(hook: Any) -> bool:
-    """Return whether the hook stops the pools of `concurrent.futures`. It is a partial, or a closure from 3.13 on."""
+    """Return whether this exit hook stops the pools of `concurrent.futures`.
+
+    That hook is a `functools.partial` before Python 3.13, and a closure in later versions.
+    """
     wrapped = [getattr(hook, "func", None), *(cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())]
     return any(getattr(function, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for function in wrapped)
 
@@ -136,7 +142,7 @@ def _pool_threads(module: str, registry: str) -> Any:
 
 
 def _is_pool_thread(thread: threading.Thread) -> bool:
-    """Return whether the thread belongs to a pool. Such a thread ends only when the pool's exit hook runs."""
+    """Return whether the thread belongs to a `concurrent.futures` pool. It ends only when the pool's exit hook runs."""
     workers = _pool_threads(_THREAD_POOLS, "_threads_queues")
     return thread in workers or thread in _pool_threads(_PROCESS_POOLS, "_threads_wakeups")
 

@@ -1,9 +1,9 @@
 """Run thread-mode jobs in a test's own thread while the test waits for them.
 
-Frameworks keep one database connection per thread, and a test's rows exist only in its own transaction. A job in
-another thread would find the tables empty or locked. So the job runs in the thread that started the node, as soon as
-that thread waits for a job or advances time. If it does neither within `FALLBACK_AFTER_S`, the thread pool runs the
-job.
+Frameworks keep one database connection per thread, and the rows that a test creates exist only in the test's
+transaction. A job in another thread would find the tables empty or locked. So the job runs in the thread that started
+the node, as soon as that thread waits for a job or advances the time. If that thread does neither within
+`FALLBACK_AFTER_S`, the ordinary thread pool runs the job.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FALLBACK_AFTER_S = 0.1
 
 
 class CallerThread:
-    """A substitute for `JobThreadPool` that prefers to run calls in the thread that created it."""
+    """A substitute for `JobThreadPool` in tests. If possible, it runs jobs in the thread that created this object."""
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
@@ -34,11 +34,14 @@ class CallerThread:
         self._pool: JobThreadPool | None = None
 
     def set_fallback(self, pool: JobThreadPool) -> None:
-        """Set the pool that runs a call if the creating thread does not pick it up in time."""
+        """Set the thread pool that runs a job if the test's own thread does not start the job in time."""
         self._pool = pool
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Run `work` in `context`: in the creating thread if it calls `wait` in time, otherwise in the pool."""
+        """Run `work` in `context`.
+
+        The test's thread runs it if that thread calls `wait` in time; otherwise the pool does.
+        """
         assert self._pool is not None
         loop = asyncio.get_running_loop()
         future: asyncio.Future[ResultOrAwaitable] = loop.create_future()
@@ -74,7 +77,7 @@ class CallerThread:
             unclaimed.clear()
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """Wait for the future and return its result. In the creating thread, run queued jobs meanwhile.
+        """Wait for the future and return its result. If called in the test's thread, run queued jobs while waiting.
 
         Raises:
             TimeoutError: The timeout has passed. A job that is running in this thread is not interrupted.

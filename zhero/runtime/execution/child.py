@@ -55,7 +55,7 @@ LENGTH_PREFIX_BYTES = 4
 """Size of the big-endian length that precedes each message."""
 
 CODE_DELETED = "CodeDeleted"
-"""The failure kind of a job that could not start because a deploy has deleted this node's code."""
+"""The error name that is reported when a job cannot start because a deploy has deleted this node's code."""
 
 _CODE_DELETED_DELAY_MS = 1_000
 _PR_SET_PDEATHSIG = 1
@@ -71,7 +71,7 @@ def pack_frame(value: object) -> bytes:
 
 
 def pack_init() -> bytes:
-    """Encode the node's first message to a child, which says where to import modules from."""
+    """Encode the node's first message to a child process. It contains the import path and the program's arguments."""
     return pack_frame([sys.path, os.environ.get("PYTHONPATH"), sys.argv, main_module.main_module_name()])
 
 
@@ -112,14 +112,14 @@ def _pack_result(result: CallResult) -> bytes:
 
 
 class SaveRequest(NamedTuple):
-    """A job's request to store a checkpoint. The reply repeats `number`."""
+    """A request from a job in a child process to store a checkpoint. The node's reply contains the same `number`."""
 
     number: int
     state: bytes
 
 
 _SAVE_REPLY_PREFIX = b"\x93"
-"""The msgpack header of a three-element array. Save replies start with it, and job requests never do."""
+"""The first byte of a reply to a `SaveRequest` (a msgpack array of three). It distinguishes replies from new jobs."""
 
 
 def pack_save_reply(number: int, error: str) -> bytes:
@@ -151,7 +151,7 @@ def unpack_child_message(data: bytes) -> CallResult | Progress | SaveRequest:
 
 
 def main() -> None:
-    """Run jobs for the node. The command line has the connection's descriptor and the node's process id."""
+    """Run jobs in this child process. `sys.argv` contains the socket's descriptor and the node's process id."""
     descriptor, parent = int(sys.argv[1]), int(sys.argv[2])
     _exit_with_parent(parent)
     # Ctrl-C and service managers address the node, which drains and then kills its children. Use a handler and not
@@ -183,9 +183,9 @@ def main() -> None:
 
 
 class _Reporter:
-    """The sender of a job's progress, checkpoints and result to the node.
+    """The component of a child process that sends a job's progress, checkpoints and result to the node.
 
-    A background thread sends the progress, so the latest update goes out even if the job reports nothing further.
+    A background thread sends the progress, so the latest update is sent even if the job reports nothing further.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -212,7 +212,7 @@ class _Reporter:
         return future
 
     def on_save_reply(self, number: int, error: str) -> None:
-        """Resolve a save request with the node's reply."""
+        """Pass the node's reply to the job that is waiting for its checkpoint to be stored."""
         running, state, future = self._pending_saves.pop(number)
         if not error:
             running.run.checkpoint = state
@@ -246,7 +246,7 @@ class _Reporter:
 
 
 def _exit_with_parent(parent: int) -> None:
-    """On Linux, have the kernel kill this process with its parent, in case a job never releases the GIL."""
+    """On Linux, ask the kernel to kill this process when its parent exits. This works even if a job holds the GIL."""
     if sys.platform == "linux":
         import ctypes  # imported late: only a child process needs it
 
@@ -326,7 +326,10 @@ def _run(
 
 
 def snooze_if_deleted(path: str | None) -> Raised | None:
-    """Return a snooze if the task's file or zhero itself has been deleted. Use it only before a job has started."""
+    """Return a result that postpones the job if a deploy has deleted the task's file or zhero itself, or else None.
+
+    Call this only before the job has started.
+    """
     for file in (path, __file__):
         if file and _is_deleted(Path(file)):
             return Raised(Failure(CODE_DELETED, f"{file} has been deleted"), "snooze", delay_ms=_CODE_DELETED_DELAY_MS)

@@ -28,14 +28,14 @@ from .results import Raised, decode_params
 
 
 class RunningJob:
-    """The state of a run in progress.
+    """The state of a job while it is running.
 
     Attributes:
-        stop: The reason why the run must stop early, or None.
-        interrupted: Whether it must stop because the node is stopping. Its outcome is then ignored.
+        stop: The reason why the job must stop early, or None.
+        interrupted: Whether the job must stop because the node is stopping. The job's outcome is then ignored.
         zone: The time zone of the task's cron expression, or "".
         sensitive: The names of the parameters whose values are redacted.
-        reported: Whether middleware has sent the run's error to an error tracker.
+        reported: Whether middleware has sent the job's error to an error tracker.
     """
 
     __slots__ = ("interrupted", "node", "reported", "run", "sensitive", "stop", "zone")
@@ -49,7 +49,7 @@ class RunningJob:
         self.stop: Status | None = None
 
     def redactor(self) -> Redactor | None:
-        """Return the redactor for the sensitive arguments of this run, or None if it has none."""
+        """Return an object that hides this job's sensitive arguments in text, or None if no argument is sensitive."""
         if not self.sensitive:
             return None
         values = decode_params(self.run.params)
@@ -182,7 +182,8 @@ class Context:
         data = encode(state, "state")
         if len(data) > CHECKPOINT_MAX_BYTES:
             raise ParamsInvalid(
-                f"state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: store it elsewhere and save its key"
+                f"the checkpoint's state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: "
+                "store it elsewhere and save its key"
             )
         if self._on_save is None:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
@@ -205,7 +206,7 @@ class Context:
         for name, value in (("done", done), ("total", total)):
             if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= NUMBER_MAX:  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
                 raise ParamsInvalid(
-                    f"progress: {name}={value!r}: give a whole number, as in progress(40, 200, 'page 40')"
+                    f"progress: {name}={value!r} is not valid; give a whole number, as in progress(40, 200, 'page 40')"
                 )
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ParamsInvalid(f"progress: text={text!r}: give a string")
@@ -221,15 +222,15 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
-"""The context during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
+"""The `Context` of a direct `task.run()` call. Such a call uses no worker slot, so it does not set `RUNNING`."""
 PROGRESS_INTERVAL_S = 0.25
-"""Minimum time between the progress updates that are sent for a run."""
+"""Minimum time between two progress updates that are sent for one running job."""
 
 
 def pending_save() -> concurrent.futures.Future[str]:
-    """Return the future for the reply to a `save`.
+    """Return a new future that will receive the reply to a request to save a checkpoint.
 
-    It cannot be cancelled: the request is under way, and its reply arrives even if the job stops waiting for it.
+    The future cannot be cancelled, because the reply arrives even if the job stops waiting for it.
     """
     future: concurrent.futures.Future[str] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
@@ -242,7 +243,7 @@ def _raise_if_not_saved(error: str) -> None:
 
 
 def redact_current(text: str) -> str:
-    """Return the text without the sensitive values of the current job and of the current `task.run()` call."""
+    """Return a copy of the text with the sensitive arguments of the current job or `task.run()` call redacted."""
     inline = INLINE.get(None)
     for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
         if running is not None and (redactor := running.redactor()) is not None:

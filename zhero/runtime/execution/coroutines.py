@@ -32,10 +32,10 @@ class Suspended:
 
 
 class CoroutineRunner:
-    """The runner of coroutine jobs for an executor's workers.
+    """The component that runs coroutine jobs on the event loop, without creating an asyncio task for each job.
 
     Args:
-        context: The context of which each job gets a fresh copy.
+        context: The `contextvars` context. Each job runs in a new copy of it.
         result_max_bytes: The size limit of an encoded result.
     """
 
@@ -61,7 +61,7 @@ class CoroutineRunner:
         return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
 
     async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> CallResult:
-        """Await an awaitable that a plain function returned in a thread, using the context of that call."""
+        """Await the awaitable that a synchronous task function returned, in the `context` in which the function ran."""
         coroutine, value = context.run(_start_awaitable, awaitable)
         if coroutine is not None:
             value = await self._drive(Suspended(coroutine, context, value), run)
@@ -74,7 +74,10 @@ class CoroutineRunner:
 
     @types.coroutine
     def _drive(self, suspended: Suspended, run: Run) -> Generator[Any, Any, Any]:
-        """Await a suspended coroutine, running each step in its context with `current_run` set."""
+        """Run a suspended coroutine to its end.
+
+        Whenever the coroutine executes, it has its own context and `current_run`.
+        """
         coroutine, context, yielded = suspended.coroutine, suspended.context, suspended.yielded
         while True:
             step: Callable[[Any], Any] = coroutine.send
@@ -110,7 +113,11 @@ def _first_step(
 
 
 def _start_awaitable(result: Any) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """Run a task's awaitable until it first suspends. The return value is as for `_first_step`."""
+    """Run the awaitable that a task returned until it first suspends.
+
+    Returns:
+        The coroutine and the value that it yielded, or None and the task's return value.
+    """
     if type(result) is not types.CoroutineType:
         if not hasattr(result, "__await__"):  # a decorator has awaited it already
             return None, result

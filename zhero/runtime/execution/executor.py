@@ -1,18 +1,18 @@
 """Run jobs on the event loop, in threads or in child processes, with a fixed limit on concurrency.
 
-Here a *worker* is a coroutine that holds a slot (see `slots.py`) and runs jobs from a queue one at a time. An asyncio
-task, queue or timeout per job would cost more than all the other work for that job. Each job runs in a fresh copy of
-the context in which the executor was opened.
+A *run* is one attempt to execute a job. Here a *worker* is a coroutine that holds one concurrency slot (see `slots.py`)
+and executes queued runs one at a time. Creating an asyncio task, queue or timeout for each job would cost more than all
+the other work for that job. Each job runs in a new copy of the context in which the executor was opened.
 
-To stop a run early, the executor cancels its worker's task and records the reason in `RunningJob.stop`. Depending on
-the mode, that cancels the coroutine, kills the child process or abandons the thread.
+To stop a run early, the executor cancels the worker's asyncio task and records the reason in `RunningJob.stop`.
+Depending on the mode, this cancels the coroutine, kills the child process or abandons the thread.
 
-Reports collect in `started` and `finished`, and the first new one calls `wake`. Every submitted run is reported as
-finished exactly once, unless `close` ends it.
+The executor collects reports for the driver in `started` and `finished`, and calls `wake` when it adds the first
+report. Every submitted run is reported as finished exactly once, unless `close` ends the run.
 
-When nothing else is running, a worker runs the driver's step itself, before a job (`offer_step`) and after it. That
-halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is about to run the step, or
-calls `wake` if it exits first.
+When nothing else is running, a worker calls the driver's step (see `driver.py`) directly, before a job (`offer_step`)
+and after it. That halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is about
+to call the step, or calls `wake` if it exits first.
 
 The overhead is 2.0 us for a job that does nothing, and 2.5 us with two arguments, on the idle reference machine.
 """
@@ -56,18 +56,18 @@ from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
 SHORT_JOB_S = 0.001
-"""Mean run time below which jobs count as short. Short jobs are prefetched, so a burst needs fewer driver steps."""
+"""Mean run time below which the executor requests jobs in advance, so that short jobs are handled in batches."""
 PREFETCH_PER_WORKER = 32
-"""Extra jobs to request per slot while jobs are short."""
+"""Number of jobs that are requested in advance for each worker slot while jobs are short."""
 PREFETCH_PER_WORKER_MAX = 128
 PREFETCH_TARGET_S = 0.004
-"""The prefetch per slot grows until it holds about this much work, to save round trips to the primary."""
+"""Approximate total run time of the jobs that are requested in advance per worker slot, to save round trips."""
 BURST_S = 0.001
-"""How long a worker may run jobs that never suspend before it yields to the loop."""
+"""Time for which a worker may run jobs that never suspend, before it must let the event loop do other work."""
 RUN_TIME_MARGIN = 1.5
-"""A draining node starts a job only if this many times the task's mean run time remains."""
+"""Safety factor during shutdown: a job starts only if the time left is this multiple of its task's mean run time."""
 CANCEL_RETRY_S = 1.0
-"""Time after which a run that ignores its cancellation is cancelled again."""
+"""Time after which a job that ignores its cancellation is cancelled again."""
 CLOSE_CANCELS_MAX = 3
 """Number of times `close` cancels a coroutine, `CANCEL_RETRY_S` apart, before closing it by force."""
 
@@ -82,12 +82,12 @@ _BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
 
 
 class _ActiveRun(SlotHolder):
-    """A run, from its start until it is reported as finished.
+    """The state of one execution of a job, from its start until it is reported as finished.
 
     Attributes:
-        is_start_reported: Whether the run has been added to `Executor.started`.
-        deadline: The `time.monotonic` time of its timeout or of its next cancellation, or None.
-        code: Its coroutine or the id of its thread, for stack traces. None if it has neither.
+        is_start_reported: Whether the job has been added to `Executor.started`.
+        deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
+        code: The job's coroutine or the id of its thread, for stack traces. None if the job has neither.
     """
 
     __slots__ = ("code", "deadline", "handler", "is_start_reported", "started_at", "worker")
@@ -112,15 +112,15 @@ class _ActiveRun(SlotHolder):
 
 
 class Executor:
-    """The component that runs task code. Call its methods on its loop, unless their docstrings say otherwise.
+    """The component that runs task code. Call its methods on the event loop, unless their docstrings say otherwise.
 
     Args:
         workers: The maximum number of jobs that run at once.
-        handlers: The handler for each task name. It is looked up whenever a job starts.
-        wake: Called when there are new reports, and not again until they have been taken.
-        step_driver: Takes the reports immediately, and may submit runs. Defaults to `wake`.
+        handlers: The handler for each task name. A handler is looked up whenever a job starts.
+        wake: Called when a job has started or finished. It is not called again until the driver has taken the reports.
+        step_driver: Makes the driver take the reports immediately. It may submit new jobs. Defaults to `wake`.
         node: The value of `zhero.current().node` in jobs.
-        rng: The source of retry jitter.
+        rng: The random generator for the jitter of retry delays.
         result_max_bytes: The size limit of an encoded result.
     """
 
@@ -170,7 +170,7 @@ class Executor:
         self._closed = False
 
     def open(self) -> None:
-        """Start working on the running loop. Jobs inherit the caller's context variables."""
+        """Prepare the executor to run jobs on the current event loop. Jobs inherit the caller's context variables."""
         self._loop = asyncio.get_running_loop()
         self._node_task = asyncio.current_task()
         self._thread_id = threading.get_ident()
@@ -183,13 +183,13 @@ class Executor:
         self._processes = ProcessPool(self._loop, self._result_max_bytes)
 
     def run_threads_in(self, caller: CallerThread) -> None:
-        """Run thread-mode jobs in the caller's thread while it waits for them. For tests."""
+        """Run thread-mode jobs in a test's own thread, whenever that thread waits for a job."""
         assert isinstance(self._threads, JobThreadPool)
         caller.set_fallback(self._threads)
         self._threads = caller
 
     async def close(self) -> None:
-        """Cancel coroutines, kill child processes and abandon busy threads, without reporting their runs."""
+        """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""
         self._closing = True
         for timer in (self._timer, self._force_timer):
             if timer is not None:
@@ -220,12 +220,12 @@ class Executor:
             await asyncio.wait(self._resume_tasks)
 
     def _enable_force_close(self) -> None:
-        """Make the next cancellation close the coroutines that have ignored the earlier ones."""
+        """Make the next cancellation forcibly close the coroutines that have ignored earlier cancellations."""
         self._log.warning("force-closing jobs that ignore cancellation: %s", self._describe_active_jobs())
         self._coroutines.force_close = True
 
     def submit(self, runs: list[Run]) -> bool:
-        """Queue the runs, to start in order as slots become free. Return whether one of them starts now."""
+        """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""
         if self._deadline < math.inf:
             runs = self._postpone_long_runs(runs)
             if not runs:
@@ -239,11 +239,14 @@ class Executor:
         return starts_job
 
     def finish_within(self, drain_s: float) -> None:
-        """From now on, start only the jobs that are likely to finish within this time."""
+        """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
         self._deadline, self._drain_s = time.monotonic() + drain_s, drain_s
 
     def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
-        """Report the runs that the deadline would probably cut short as not started, and return the others."""
+        """Return those runs that are likely to finish before the shutdown deadline.
+
+        Report the others as not started.
+        """
         remaining_s = max(0.0, self._deadline - time.monotonic())
         fitting: list[Run] = []
         for run in runs:
@@ -259,7 +262,7 @@ class Executor:
         return fitting
 
     def offer_step(self) -> bool:
-        """Wake an idle worker to run the next driver step, which will likely give it a job.
+        """Wake an idle worker and let it call the driver directly, so that a newly enqueued job starts sooner.
 
         Return False if the executor is busy or has no idle worker.
         """
@@ -270,14 +273,18 @@ class Executor:
         return True
 
     def clear_queue(self) -> None:
-        """Drop the runs that are waiting for a slot. The node has left, so their jobs will run elsewhere."""
+        """Drop the jobs that are waiting for a worker slot.
+
+        This node has left the cluster, so they will run elsewhere.
+        """
         self._queue.clear()
 
     def cancel(self, job: JobId) -> bool:
-        """Cancel a running or queued run. It is reported as finished in the usual way.
+        """Cancel a running or queued job. The job is then reported as finished, like any other job.
 
         Returns:
-            False if the job runs in a thread, which can only be asked to stop. Its own result then decides its outcome.
+            False if the job runs in a thread, which can only be asked to stop. The outcome then depends on what the
+            task function returns or raises.
         """
         active = self._active.get(job)
         if active is None:
@@ -296,7 +303,7 @@ class Executor:
         return not in_thread or active.handler.polls_stop
 
     def interrupt(self, job: JobId) -> bool:
-        """Stop a run because the node is stopping, and report it so that the job continues elsewhere.
+        """Stop a job because the node is stopping, and report the job as interrupted so that another node runs it.
 
         Returns:
             False if the job runs in a thread, which cannot be interrupted.
@@ -328,11 +335,14 @@ class Executor:
         return True
 
     def restart_children(self) -> None:
-        """Replace the child processes after a code reload. Busy ones finish their current job first."""
+        """Replace the child processes after a code reload. A busy child process finishes its current job first."""
         self._processes.restart_children()
 
     def take_started(self) -> list[JobId]:
-        """Return and clear the newly started jobs. Jobs that succeeded without suspending are not listed."""
+        """Return the ids of the jobs that started since the last call.
+
+        Jobs that succeeded without suspending are omitted.
+        """
         taken, self.started = self.started, []
         self._is_wake_pending = False
         return taken
@@ -343,7 +353,7 @@ class Executor:
         return taken
 
     def take_progress(self) -> dict[JobId, Progress]:
-        """Return and clear the latest progress of each running job that has reported some since the last call."""
+        """Return the latest progress update of each running job that has reported progress since the last call."""
         if not self.has_progress:
             return {}
         with self._progress_lock:
@@ -390,7 +400,7 @@ class Executor:
         self._wake_once()
 
     def capacity(self) -> int:
-        """Return how many unfinished jobs this executor wants to be assigned."""
+        """Return the maximum number of unfinished jobs that should be assigned to this executor at the moment."""
         return self._workers + self._slots.waiting_count + self.prefetch_count()
 
     @property
@@ -399,7 +409,10 @@ class Executor:
         return self._slots.waiting_count
 
     def prefetch_count(self) -> int:
-        """Return how many jobs to request beyond the number of slots. This is 0 unless jobs are short."""
+        """Return how many jobs to request in advance, in addition to one per slot.
+
+        The result is 0 unless jobs are short.
+        """
         if self._mean_s < SHORT_JOB_S and not self._off_loop_count:
             oldest = next(iter(self._active.values())) if self._active else None
             if oldest is None or time.monotonic() - oldest.started_at < SHORT_JOB_S:
@@ -411,7 +424,10 @@ class Executor:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any run is queued, running or unreported. Jobs that wait for other jobs do not count."""
+        """Whether any job is queued, is running or has yet to be reported.
+
+        Jobs that wait for other jobs do not count.
+        """
         return bool(self._queue or self.started or self.finished) or len(self._active) > self._slots.waiting_count
 
     @property
@@ -432,7 +448,7 @@ class Executor:
         return text or "No stack is available: the job has just started or finished."
 
     def describe_current_job(self) -> str | None:
-        """Return a description of the job that occupies the loop right now, or None. Safe from any thread."""
+        """Describe the job that is executing on the event loop right now, or return None. Any thread may call this."""
         run = self._coroutines.current_run
         return None if run is None else _describe_job(run)
 
@@ -624,7 +640,10 @@ class Executor:
         self._wake_once()
 
     def _is_cancelled_with_loop(self, result: CallResult) -> bool:
-        """Return whether `asyncio.run` has cancelled all tasks. A worker can notice before the node's task does."""
+        """Return whether the job ended because `asyncio.run` is cancelling all tasks at shutdown.
+
+        A worker can notice this cancellation before the node's own asyncio task does.
+        """
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
@@ -656,7 +675,10 @@ class Executor:
             self._arm_timer(earliest)
 
     def _cancel_worker(self, active: _ActiveRun) -> float:
-        """Cancel the worker of a run. Return the time at which to cancel it again if it is still running."""
+        """Cancel the worker coroutine that executes a job.
+
+        Return when to cancel it again if the job is still running.
+        """
         active.worker.cancel()
         active.deadline = time.monotonic() + CANCEL_RETRY_S
         return active.deadline
@@ -667,9 +689,10 @@ class Executor:
     # --- waiting for other jobs -----------------------------------------------------------------------------------
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that frees the current job's slot. Outside a job it does nothing.
+        """Return a context manager that frees the current job's worker slot while the job waits for another job.
 
-        If several tasks of one job wait at once, the job takes a slot again when the last of them is done.
+        Outside a job, the context manager does nothing. If several asyncio tasks of one job wait at once, the job takes
+        a slot again when the last of those tasks has finished waiting.
         """
         active = self._current_run()
         return nullcontext() if active is None else self._without_slot(active)
@@ -684,13 +707,13 @@ class Executor:
 
     @contextmanager
     def waiting_sync(self) -> Generator[None]:
-        """Free the slot of a job in a thread while the `with` block runs. Call this from that thread.
+        """Free the current job's worker slot while the `with` block runs. Call this from the job's thread.
 
         Raises:
-            RuntimeError: It was called in the loop's thread, where blocking would deadlock.
+            RuntimeError: This method was called in the event loop's thread, where blocking would deadlock.
         """
         if threading.get_ident() == self._thread_id and self._loop.is_running():
-            raise RuntimeError("waiting here would block the event loop: await instead")
+            raise RuntimeError("waiting for a result synchronously would block the event loop: await instead")
         active = self._current_run()
         if active is None:
             yield
@@ -702,7 +725,7 @@ class Executor:
             self._wait_for_slot(active)
 
     def _wait_for_slot(self, active: SlotHolder) -> None:
-        """Block the calling thread until its job has a slot again. An abandoned job continues without one."""
+        """Block the calling thread until its job has a worker slot again. A job that was abandoned needs no slot."""
         resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
         try:
@@ -724,7 +747,7 @@ class Executor:
         task.add_done_callback(lambda _: _unblock_thread(resumed))
 
     def _current_run(self) -> SlotHolder | None:
-        """Return the run that the calling code belongs to, if it is active in this executor."""
+        """Return the state of the job that the calling code belongs to, or None if it is not running here."""
         running = RUNNING.get(None)
         return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
 

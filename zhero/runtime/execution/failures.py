@@ -43,7 +43,7 @@ def _traceback_text(error: BaseException) -> str:
 
 
 def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback without zhero's outer frames, or unchanged if all of its frames are zhero's."""
+    """Return the traceback without its leading frames from zhero. If all frames are from zhero, keep them all."""
     foreign = trace
     while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_PACKAGE_PREFIX):
         foreign = foreign.tb_next

@@ -1,7 +1,7 @@
-"""Give forked children the signal handlers that they expect.
+"""Reset the signal handlers in forked child processes, so that signals can terminate them.
 
-A child inherits its parent's handlers. Those of `zhero.run` and of web servers only begin a graceful shutdown, so the
-child would survive SIGTERM, and `multiprocessing.Pool.terminate` would wait for it forever.
+A child process inherits its parent's handlers. The handlers of `zhero.run` and of web servers only begin a graceful
+shutdown. The child would therefore survive SIGTERM, and `multiprocessing.Pool.terminate` would wait for it forever.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from .context import RUNNING
 
 replaced_handlers: dict[signal.Signals, Any] = {}
-"""The handlers that `zhero.run` has replaced with its own. Children get them back."""
+"""The original signal handlers that `zhero.run` has replaced. They are restored in forked child processes."""
 
 _forking = threading.local()
 _is_watching = False
@@ -51,7 +51,7 @@ def _in_child() -> None:
 
 
 def watch_forks() -> None:
-    """Install the fork hooks. Further calls do nothing."""
+    """Install the hooks that reset signal handlers after a fork. Calling this function again has no effect."""
     global _is_watching
     if not _is_watching and sys.platform != "win32":
         _is_watching = True

@@ -14,7 +14,7 @@ _THREAD_MODULES = ("threading", "queue")
 
 
 def refuse_greenlets() -> None:
-    """Check that threads are real. Call this before a node or client starts its threads.
+    """Raise an error if threads have been replaced with greenlets. Call this before a node or client starts threads.
 
     Raises:
         NotRunning: gevent or eventlet has patched the threading modules.

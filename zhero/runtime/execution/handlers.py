@@ -71,10 +71,12 @@ class Handler:
     polls_stop: bool = False
 
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
-        """Decide what happens to a job after a run, and return the report for its primary.
+        """Decide whether a job is done, retried, snoozed, cancelled or dead-lettered.
+
+        Return the report for its primary.
 
         Args:
-            stop: Why the run was asked to stop, or None. After CANCELLED, a returned value still counts as success, and
+            stop: Why the job was asked to stop, or None. After CANCELLED, a returned value still counts as success, and
                 an exception cancels the job. After TIMED_OUT, the result is ignored.
         """
         if self.sensitive and result.failure is not None:

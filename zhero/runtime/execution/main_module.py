@@ -29,7 +29,7 @@ class StopMainImport(BaseException):
 
 
 def refuse_while_imported() -> None:
-    """Check that the program is not merely being imported. Call this before starting a node or client.
+    """Raise an error if a child process is importing the main module. Call this before starting a node or client.
 
     Raises:
         StopMainImport: A zhero child process is importing the program.

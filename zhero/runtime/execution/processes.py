@@ -48,9 +48,9 @@ from .handlers import TaskSource
 from .results import CallResult, Raised
 
 EXIT_TIMEOUT_S = 1.0
-"""Time for a child that has closed its connection to exit with its own exit code before it is killed."""
+"""Time that a child process gets to exit after closing its connection. After that, the child is killed."""
 REPLY_OVERHEAD_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
-"""Space in a child's message beyond the result, for an error message and a traceback."""
+"""Extra bytes that a child's message may have in addition to the result, for an error message and a traceback."""
 
 _CHILD_COMMAND = "from zhero.runtime.execution.child import main; main()"
 
@@ -58,7 +58,7 @@ Process = subprocess.Popen[bytes]
 
 
 class ProcessPool:
-    """The child processes of one executor. Use it only on that executor's loop."""
+    """The pool of child processes that run jobs for one executor. Use it only on that executor's event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, result_max_bytes: int) -> None:
         self._loop = loop
@@ -117,14 +117,14 @@ class ProcessPool:
         return result
 
     def restart_children(self) -> None:
-        """Kill the existing children, which hold outdated code. Busy ones finish their current job first."""
+        """Kill the existing child processes, because their code is outdated. A busy child finishes its job first."""
         self._outdated.update(self._children)
         for child in self._idle:
             child.kill()
         self._idle.clear()
 
     async def close(self) -> None:
-        """Kill all children, and wait until they and the spawner thread have exited."""
+        """Kill all child processes. Wait until they have exited, and the thread that started them has exited too."""
         self._closed = True
         if self._spawner is None:
             return
@@ -156,7 +156,7 @@ class ProcessPool:
         return child
 
     def _discard_late_child(self, starting: asyncio.Future[tuple[Process, socket.socket]]) -> None:
-        """Kill a child whose start completed after its caller was cancelled."""
+        """Kill a newly started child process whose job was cancelled while the process was starting."""
         if starting.cancelled() or starting.exception() is not None:
             return
         process, connection = starting.result()
@@ -202,7 +202,10 @@ class ProcessPool:
         return process, parent_end
 
     def _reap(self, process: Process) -> int:
-        """Wait for a process, killing it if it lingers. Return its exit code, or minus the number of its signal."""
+        """Wait for a process to exit, and kill it after a timeout.
+
+        Return its exit code, or -N if signal N killed it.
+        """
         try:
             process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -267,10 +270,10 @@ class _Child(asyncio.Protocol):
                 return
             try:
                 if len(self._received) < end or self._result is None or self._request is None:
-                    raise ValueError("oversized or unexpected message from the child")
+                    raise ValueError("the child process sent an oversized or unexpected message")
                 message = unpack_child_message(bytes(self._received[LENGTH_PREFIX_BYTES:end]))
                 if len(self._received) != end and isinstance(message, Outcome | Raised):
-                    raise ValueError("extra data after the job's result")
+                    raise ValueError("the child process sent extra data after the job's result")
             except (ValueError, TypeError):  # a job has written to the connection's descriptor
                 self.kill()
                 return
@@ -287,7 +290,7 @@ class _Child(asyncio.Protocol):
                 future.set_result(message)
 
     def _on_saved(self, number: int, future: concurrent.futures.Future[str]) -> None:
-        """Send the outcome of a save request to the child. This may be called from any thread."""
+        """Notify the child process whether its checkpoint was stored. Any thread may call this."""
         error = future.exception()
         reply = pack_save_reply(number, future.result() if error is None else str(error) or type(error).__name__)
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -304,7 +307,10 @@ class _Child(asyncio.Protocol):
 
 
 def _find_interpreter() -> str:
-    """Return the path of Python. A server that embeds Python, such as uWSGI, sets `sys.executable` to itself."""
+    """Return the path of the Python interpreter.
+
+    `sys.executable` is not always right: a server that embeds Python, such as uWSGI, sets it to the server's own path.
+    """
     if os.path.basename(sys.executable or "").startswith(("python", "pypy")):
         return sys.executable
     name = f"python{sys.version_info.major}.{sys.version_info.minor}{sys.abiflags}"

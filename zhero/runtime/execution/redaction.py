@@ -16,7 +16,7 @@ from .results import Raised, decode_params
 
 
 def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) -> Failure:
-    """Return the failure with the values of the sensitive arguments redacted."""
+    """Return a copy of the failure in which the values of the sensitive arguments are redacted."""
     values = decode_params(params)
     if isinstance(values, Raised):
         return failure
@@ -29,7 +29,7 @@ def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) 
 
 
 def redact_progress(progress: Progress, params: bytes, sensitive: Collection[str]) -> Progress:
-    """Return the progress update with the values of the sensitive arguments redacted."""
+    """Return a copy of the progress update in which the values of the sensitive arguments are redacted."""
     values = decode_params(params)
     if not progress.text or isinstance(values, Raised):
         return progress

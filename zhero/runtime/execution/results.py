@@ -29,12 +29,13 @@ from .failures import failure_from_exception
 
 @dataclass(slots=True)
 class Raised:
-    """The result of a task call that did not return a value.
+    """The result of a task call that raised an exception or otherwise failed.
 
     Attributes:
         failure: The exception, as text.
-        action: What to do with the job. "retry" retries it if tries are left. "snooze" runs it again without using a
-            try. "rest" snoozes it and also pauses all jobs that share its limits. "dead" never runs it again.
+        action: What to do with the job. "retry" retries the job if it has retries left. "snooze" runs it again without
+            using a retry. "rest" snoozes it and also pauses all jobs that share its limits. "dead" makes it a dead
+            letter.
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
@@ -62,15 +63,15 @@ class NonRetryable(BaseException):
 
 
 CallResult = Outcome | Raised
-"""The result of a task call. An `Outcome` here always means success."""
+"""The result of a task call: an `Outcome` if the task succeeded, and `Raised` if it did not."""
 ResultOrAwaitable = CallResult | Awaitable[Any]
-"""The result of calling a plain function, which returns an awaitable if it wraps a coroutine function."""
+"""The result of calling a synchronous task function. It is an awaitable if that function wraps a coroutine function."""
 
 
 def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
-    """Decode the arguments, call a plain function and encode its result. Never raise.
+    """Decode the arguments, call a synchronous task function, and return its encoded result or its error.
 
-    If the function returns an awaitable, return that unchanged.
+    This function never raises an exception. If the task returns an awaitable, the awaitable is returned unchanged.
     """
     values = decode_params(params)
     if isinstance(values, Raised):
@@ -83,21 +84,23 @@ def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_b
 
 
 def decode_params(params: bytes) -> dict[str, Any] | Raised:
-    """Decode a run's arguments. If they are invalid, dead-letter the job, because a retry would not help."""
+    """Decode a job's arguments. If they are invalid, return a failure that allows no retry, which would not help."""
     try:
         values = decode(params)
     except ParamsInvalid as error:
         return Raised(failure_from_exception(error), "dead")
     if not isinstance(values, dict):
-        return Raised(Failure("ParamsInvalid", f"params are a {type(values).__name__}, not a dict"), "dead")
+        return Raised(
+            Failure("ParamsInvalid", f"the job's arguments are a {type(values).__name__}, not a dict"), "dead"
+        )
     return values  # pyright: ignore[reportUnknownVariableType]  # the keys are parameter names
 
 
 def result_from_value(value: object, result_max_bytes: int) -> CallResult:
     """Encode a task's return value.
 
-    If it cannot be encoded or is too large, the job still succeeds, because its work is done. The outcome then has a
-    failure in place of the value.
+    If the value cannot be encoded or is too large, the job still succeeds, because its work is done. The outcome then
+    contains an error instead of the value.
     """
     if value is None:
         return SUCCEEDED

@@ -1,15 +1,15 @@
 """Limit how many jobs run at once, and decide which job gets the next free slot.
 
-A worker holds a slot while it runs jobs, and is parked without one when there is no work. A job that waits for another
-job's result frees its slot; otherwise, with one slot, the two would deadlock. Afterwards it gets a slot again, ahead of
-any new job.
+A worker coroutine holds one slot while it runs jobs. When there is no work, the worker releases its slot and sleeps; it
+is then *parked*. A job that waits for another job's result frees its slot, because otherwise the two jobs would
+deadlock on a node with one slot. When the result arrives, the waiting job gets a slot before any new job does.
 
-A slot is granted by resolving a future. From that moment the waiter owns the slot, and must release it if it can no
-longer use it:
+A slot is granted by resolving a future. From that moment the waiter owns the slot, and must release the slot if it can
+no longer use it:
 
     slots = free + held by workers + granted to waiters
 
-Invariant: at most `count` jobs run, not counting those that wait for other jobs or have been asked to stop.
+Invariant: at most `count` jobs run, not counting jobs that wait for other jobs or have been asked to stop.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from .context import RunningJob
 
 
 class SlotHolder(RunningJob):
-    """A run with its slot state.
+    """A running job, with the state that records whether it occupies a worker slot.
 
     Attributes:
-        has_slot: Whether the run holds a slot, as it does at the start.
-        wait_count: The number of its tasks or threads that are waiting for other jobs.
-        is_finished: Whether the run has finished.
+        has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
+        wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
+        is_finished: Whether the job has finished running.
     """
 
     __slots__ = ("has_slot", "is_finished", "wait_count")
@@ -39,11 +39,11 @@ class SlotHolder(RunningJob):
 
 
 class Slots:
-    """The slots of an executor.
+    """The worker slots of an executor, which limit how many jobs run at once.
 
     Args:
         count: The number of slots.
-        queue: The runs that are waiting to start.
+        queue: The jobs that are waiting to start.
         start_worker: Starts a worker, which holds a slot from the beginning.
         on_waiting_changed: Called when `waiting_count` changes.
     """
@@ -67,12 +67,12 @@ class Slots:
         self._closed = False
 
     def close(self) -> None:
-        """Drop the queued runs. Jobs that wait for a slot resume as exiting workers release theirs."""
+        """Drop the queued jobs. Running jobs that need their slot back will get the slots of the workers that exit."""
         self._closed = True
         self._queue.clear()
 
     def activate_worker(self) -> None:
-        """Give a free slot to the most recently parked worker, or to a new worker if none is parked."""
+        """Give a free slot to the worker that became idle most recently, or to a new worker if no worker is idle."""
         self.free -= 1
         while self.parked:
             if _grant(self.parked.pop()):
@@ -80,7 +80,7 @@ class Slots:
         self._start_worker()
 
     def release(self) -> None:
-        """Release a slot. A resuming job gets it first, then a queued job."""
+        """Release a slot. A job that has finished waiting for another job gets the slot before any queued job does."""
         while self.resuming:
             if _grant(self.resuming.popleft()):
                 return
@@ -89,7 +89,7 @@ class Slots:
             self.activate_worker()
 
     async def park(self) -> None:
-        """Wait until the calling worker, which holds no slot, is granted one."""
+        """Suspend the calling worker, which is idle and holds no slot, until it is given a slot."""
         waiter = self._loop.create_future()
         self.parked.append(waiter)
         try:
@@ -102,14 +102,14 @@ class Slots:
             raise
 
     def finish_run(self, holder: SlotHolder) -> bool:
-        """Mark a run as finished. Return whether its worker holds a slot."""
+        """Mark a running job as finished. Return whether the job's worker still holds a slot."""
         holder.is_finished = True
         if not holder.has_slot:
             self.waiting_count -= 1
         return holder.has_slot
 
     def begin_wait(self, holder: SlotHolder) -> None:
-        """Record that a run has started to wait for another job. The first such wait frees its slot."""
+        """Record that a running job has started to wait for another job, and free its slot if it still holds one."""
         holder.wait_count += 1
         if holder.has_slot and not holder.is_finished:
             holder.has_slot = False
@@ -118,7 +118,10 @@ class Slots:
             self._on_waiting_changed()
 
     async def end_wait(self, holder: SlotHolder) -> None:
-        """Record the end of a wait. After the last one, acquire a slot again unless the run must stop."""
+        """Record that a job has finished waiting for another job.
+
+        If the job waits for nothing else and has not been asked to stop, acquire a slot for it again.
+        """
         holder.wait_count -= 1
         if not self._needs_slot(holder):
             return

@@ -44,7 +44,7 @@ _AWAIT_ATTRIBUTES = ("cr_await", "gi_yieldfrom", "ag_await")
 
 
 def _format_frames(frames: list[FrameType]) -> str:
-    """Format frames, given outermost first, as a traceback without the leading internal frames."""
+    """Format stack frames (outermost first) as a traceback. Omit the leading frames from zhero and `threading`."""
     first = next((index for index, candidate in enumerate(frames) if not _is_internal(candidate)), len(frames) - 1)
     entries = [(frame, frame.f_lineno) for frame in frames[first:][-FRAMES_MAX:]]
     return "".join(traceback.StackSummary.extract(iter(entries)).format())

@@ -24,7 +24,7 @@ from queue import Empty, SimpleQueue
 from .results import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0
-"""How long `close` waits for idle threads, which normally exit within microseconds."""
+"""How long `close` waits for idle threads to exit. They normally exit within microseconds."""
 
 
 class _Call:
@@ -49,7 +49,7 @@ class _Call:
 
 
 class JobThreadPool:
-    """The job threads of one executor. Use it only on that executor's loop."""
+    """The pool of threads that run jobs for one executor. Use it only on that executor's event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -63,7 +63,10 @@ class JobThreadPool:
         self._created_count = 0
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Run `work` in `context` in a pool thread. Cancellation abandons the call, which keeps running."""
+        """Run `work` in `context` in a pool thread.
+
+        If the caller is cancelled, `work` continues and its result is lost.
+        """
         call = _Call(work, context, self._loop.create_future())
         self._busy_count += 1
         try:
@@ -80,7 +83,7 @@ class JobThreadPool:
             self._busy_count -= 1
 
     def close(self) -> None:
-        """Stop the idle threads. Busy threads are abandoned, and exit with their call or with the process."""
+        """Stop the idle threads. A busy thread is not waited for: it exits when its job ends or the process exits."""
         try:
             while True:
                 self._calls.get_nowait()

@@ -29,13 +29,16 @@ class WorkerTask(asyncio.Task[None]):
     __slots__ = ("_has_name", "_is_modified", "_references", "_weak_references")
 
     def record_baseline(self) -> None:
-        """Record the worker's own references to this task, plus the one that each run adds."""
+        """Record the normal number of references to this asyncio task, to detect references that a job adds.
+
+        The count includes the one reference that the executor adds for each running job.
+        """
         self._has_name = self._is_modified = False
         self._weak_references = getweakrefcount(self)
         self._references = getrefcount(self) + 1
 
     def is_untouched(self) -> bool:
-        """Return whether the task is as good as new, so that the next job can reuse it."""
+        """Return whether the last job left nothing attached to this asyncio task, so the next job can reuse it."""
         return (
             getrefcount(self) == self._references
             and getweakrefcount(self) == self._weak_references
@@ -43,17 +46,20 @@ class WorkerTask(asyncio.Task[None]):
         )
 
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
-        """Add a callback, and mark the task so that it ends with the current job."""
+        """Add a callback, and mark this asyncio task as modified, so that it ends when the current job ends."""
         self._is_modified = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
-        """Set the name, and mark the task so that the next job does not inherit it."""
+        """Set the name, and mark this asyncio task as modified, so that the next job does not inherit the name."""
         self._is_modified = self._has_name = True
         super().set_name(value)
 
     def get_name(self) -> str:
-        """Return the name. Inside a job it defaults to the job's task name and id, for `taskName` in log records."""
+        """Return the name of this asyncio task, which appears as `taskName` in log records.
+
+        While a job runs, the default name consists of the job's task name and the job id.
+        """
         running: Any = RUNNING.get(None)
         if running is None or running.worker is not self or self._has_name:
             return super().get_name()

@@ -28,7 +28,7 @@ from ...errors import DataDirInvalid, DataDirLocked
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
-"""The temporary name of the database while `orphans.close_unchanged` closes it."""
+"""The name that the database file has temporarily while `orphans.close_unchanged` closes the database."""
 
 
 class DataDir:
@@ -72,7 +72,10 @@ class DataDir:
             )
 
     def _check_location(self) -> None:
-        """Refuse a directory that was copied. The original has the recorded inode, and the recorded host or device."""
+        """Raise `DataDirInvalid` if the data directory is a copy of another one.
+
+        The directory counts as the original if its inode is the recorded one, and its host or its device is too.
+        """
         folder_stat, file = self.folder.stat(), self.folder / LOCATION_FILE
         host, inode, device = current = [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
         recorded = file.read_text(encoding="utf-8").split() if file.exists() else []
@@ -154,11 +157,11 @@ def make_private(file: Path) -> None:
 
 
 def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path] = ()) -> DataDir:
-    """Lock and return the lowest usable slot under `root`.
+    """Lock and return the first usable *slot*, which is one of the numbered data directories under `root`.
 
     Args:
         warnings: Receives a message for each slot that is skipped because of a problem.
-        former_roots: Roots that were used earlier. Their unlocked slots are moved to `root` first.
+        former_roots: Directories that were used as `root` earlier. Their unlocked slots are moved to `root` first.
 
     Raises:
         DataDirInvalid: No slot can be used.
@@ -186,7 +189,7 @@ def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path]
 
 
 def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
-    """Move a slot to the first unused number under `root`. On failure, leave it in place and add a warning."""
+    """Move a numbered data directory to the first unused number under `root`. If that fails, only add a warning."""
     try:
         data_dir = DataDir(folder)
     except (DataDirLocked, DataDirInvalid) as error:
@@ -220,7 +223,7 @@ def _slots(root: Path) -> list[Path]:
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
-    """Map each slot that has a journal to the id of the process that locked it last. This takes no lock."""
+    """Map each data directory that has a journal to the process that last locked it. No lock is taken."""
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot
@@ -230,7 +233,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
 
 
 def unlocked_slots(root: Path) -> Iterator[Path]:
-    """Yield the slots that have a journal but are not locked by any process."""
+    """Yield the numbered data directories under `root` that have a journal and are not locked by any process."""
     for folder in _slots(root):
         try:
             lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CLOEXEC)

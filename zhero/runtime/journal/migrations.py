@@ -1,7 +1,8 @@
-"""Read the jobs of version 1 and 2 journals, which have one row per job, and convert them to chunks.
+"""Convert journals of format versions 1 and 2, which have one row per job, to the current format.
 
-Each row has a kind and a body. The body of a queued job has the format of `Shard.ready`. The body of a broadcast in
-progress includes its unfinished child jobs. Any other body is a job record.
+The current format stores many jobs in one row, called a *chunk*. Each old row has a kind and a body. The body of a
+queued job has the format of `Shard.ready`. The body of a broadcast in progress includes its unfinished child jobs. Any
+other body is a job record.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from ...core.schema.records import BroadcastRecord, Chunk, JobRecord
 
 LAST_ROW_PER_JOB_VERSION = 2
 CHUNK_JOBS_MAX_COUNT = 500
-"""Limit on the jobs in one chunk, so that a row fits SQLite's size limit even with the largest jobs."""
+"""Maximum number of jobs in one database row, so that the row fits SQLite's size limit even with the largest jobs."""
 _READY, _DELAYED, _LIVE, _DEAD, _BROADCAST = range(5)
 _KEYED = 8
 
 
 @dataclass(slots=True)
 class _BroadcastRow:
-    """The row body of a broadcast in progress."""
+    """The data that an old journal stores for an unfinished broadcast: its job record and its child jobs."""
 
     record: JobRecord
     children: BroadcastRecord
@@ -35,7 +36,7 @@ _, _unpack_broadcast = packer(_BroadcastRow, "all")
 
 
 def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]:
-    """Group rows of `(segment, job id, kind, body)` into one chunk per segment."""
+    """Convert old rows of `(segment, job id, kind, body)` into one `Chunk` of jobs for each segment (stored shard)."""
     chunks: dict[int, Chunk] = {}
     for segment, raw, kind, body in rows:
         chunk, job = chunks.setdefault(segment, Chunk()), JobId(int.from_bytes(raw))
@@ -54,7 +55,7 @@ def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int,
 
 
 def split_into_chunks(chunk: Chunk) -> list[JournalChunk]:
-    """Split a segment's jobs into journal chunks of the current format."""
+    """Split the jobs of one stored shard into parts that each fit into one row of the current journal format."""
     keyed = set(chunk.keyed)
     records = [record.job for record in chunk.records]
     chunks = [Chunk(records=chunk.records, broadcasts=chunk.broadcasts, keyed=[job for job in records if job in keyed])]

@@ -10,11 +10,15 @@ from .data_dir import private_opener
 
 RESERVE_BYTES = 4 * 1024 * 1024
 PROBE_BYTES = 1024 * 1024
-"""Size of the test write. It exceeds what a failed write can have lacked, since file systems allocate in blocks."""
-_RANDOM_BYTES = 1024 * 1024 + 1
-"""Length of the random pattern that is repeated, since generating random bytes is ten times slower than writing them.
+"""Size of the test write that checks whether the disk is full.
 
-It exceeds the compression window of file systems, and is odd so that no two blocks can be deduplicated.
+File systems allocate space in blocks, so this must be more than a failed write can have needed.
+"""
+_RANDOM_BYTES = 1024 * 1024 + 1
+"""Length of the random pattern that is repeated to fill the reserve file.
+
+Generating random bytes is ten times slower than writing them, so they are reused. The pattern is longer than the
+compression window of file systems. Its length is odd, so that no two blocks are equal and can be deduplicated.
 """
 _NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 
@@ -27,7 +31,10 @@ class DiskReserve:
         self._probe = folder / "probe"
 
     def allocate(self) -> bool:
-        """Create the file unless it exists. Return False if that fails, for example for lack of space."""
+        """Create the placeholder file if it does not exist.
+
+        Return False if that fails, for example for lack of space.
+        """
         try:
             if not self._is_allocated():
                 self._write(self._file, RESERVE_BYTES)
@@ -37,7 +44,7 @@ class DiskReserve:
         return True
 
     def release(self) -> bool:
-        """Delete the file. Return whether it existed."""
+        """Delete the placeholder file to free disk space. Return whether the file existed."""
         try:
             self._file.unlink()
         except OSError:

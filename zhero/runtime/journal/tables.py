@@ -69,7 +69,10 @@ MIGRATIONS = {
 
 @dataclass(slots=True)
 class _SegmentRow:
-    """A row of the `shelves` table. `dead` lists the segment's dead letters, oldest first."""
+    """A row of the `shelves` table, which has the metadata of one shard or replica that the journal stores.
+
+    `dead` lists the ids of the shard's dead letters, oldest first.
+    """
 
     shard_id: ShardId
     is_replica: bool
@@ -99,11 +102,13 @@ _DAMAGE_CODES = {
 }
 
 Op = tuple[str, list[tuple[Any, ...]]]
-"""An SQL statement and its rows. `(*)` in the statement stands for the placeholders of all the rows."""
+"""An SQL statement and the rows of values for it. `(*)` in the statement is replaced with placeholders for all rows."""
 
 
 class Tables:
-    """The reader and encoder of the journal's tables. It keeps the state that is needed to continue writing.
+    """The component that reads the journal's tables, and converts journal operations into SQL statements.
+
+    It also keeps the state that later writes depend on, such as the highest row ids.
 
     Args:
         name: The database file name, for messages.
@@ -144,7 +149,7 @@ class Tables:
         return {key: body for key, body, crc in rows if self.verify_row(crc, f"meta {key}", 0, key.encode(), body)}
 
     def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> JournalContents:
-        """Read all segments of a journal of the given version."""
+        """Read all shards and replicas from a journal that has the given format version."""
         contents = JournalContents()
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
@@ -302,13 +307,13 @@ class Tables:
         return ops
 
     def segment_op(self, segment: int) -> Op:
-        """Return the statement that writes a segment's row."""
+        """Return the SQL statement that writes the metadata row of one stored shard or replica (a segment)."""
         body = _pack_state(self._segment_rows[segment])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(segment, body, checksum(segment, body))]
 
 
 def chunks_op(segment: int, first: int, chunks: list[JournalChunk]) -> Op:
-    """Return the statement that inserts the chunks, numbered from `first`."""
+    """Return the SQL statement that inserts one row for each chunk of jobs. The rows are numbered from `first`."""
     packed = [(number, _pack_journal_chunk(chunk)) for number, chunk in enumerate(chunks, first)]
     rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
     return "INSERT INTO portions VALUES (*)", rows

@@ -19,7 +19,7 @@ from pathlib import Path
 
 
 def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
-    """Return descriptions of the damage in a WAL file. A missing or torn end is not damage.
+    """Return descriptions of the damage in a write-ahead log file. An incomplete last transaction is not damage.
 
     Args:
         may_be_torn: Whether power may have failed while several transactions were not yet synced.

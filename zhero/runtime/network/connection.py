@@ -129,7 +129,10 @@ class ClientConnection:
             self._socket.send(data)
 
     def send_soon(self, message: Message) -> None:
-        """Send a small message in one frame with the others of this loop iteration, keeping the order of all sends."""
+        """Queue a small message, to be sent in one frame with the other messages of this event loop iteration.
+
+        Messages keep their order, even if calls to `send` and `send_soon` are mixed.
+        """
         if not self._batch:
             self._loop.call_soon(self._send_batch)
         self._batch.append(message)

@@ -14,11 +14,11 @@ from ...errors import ConfigError
 REQUIRED_FREE_COUNT = 128
 """Number of descriptors that must be free at startup: enough for a node with a dozen members."""
 TARGET_LIMIT_COUNT = 4_096
-"""The value to which the soft limit is raised, if the hard limit allows it."""
+"""The value to which the soft limit on open file descriptors is raised, if the hard limit allows it."""
 
 
 def descriptor_limit() -> int:
-    """Return the soft limit on open descriptors, or `TARGET_LIMIT_COUNT` if the system has none."""
+    """Return the soft limit on open file descriptors, or `TARGET_LIMIT_COUNT` if the system sets no limit."""
     if sys.platform == "win32":
         return TARGET_LIMIT_COUNT
     import resource

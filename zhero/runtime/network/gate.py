@@ -43,18 +43,18 @@ from .watched import Socket
 
 LOG_INTERVAL_S = 60.0
 HANDSHAKE_WINDOW_S = HANDSHAKE_MS / 1000 + 1
-"""Time after which an accepted connection has either authenticated or ended."""
+"""Time within which every accepted connection has either authenticated or been closed."""
 UNAUTHENTICATED_MAX_COUNT = 1_024
-"""Maximum number of unauthenticated connections. A quarter of the descriptor limit applies if that is less."""
+"""Maximum number of unauthenticated connections. The maximum is also at most a quarter of the descriptor limit."""
 UNAUTHENTICATED_MIN_COUNT = 16
 RESUME_CHECK_INTERVAL_S = 0.25
-"""Interval between attempts to resume paused listeners."""
+"""Interval between checks of whether the node can accept new connections again after a flood of connections."""
 INFLOW_CHECK_INTERVAL_S, INFLOW_RECHECK_INTERVAL_S = 0.5, 0.05
-"""Interval between checks for unfinished messages: normally, and while a connection is suspicious."""
+"""Intervals between checks for peers that never finish a message. The shorter one applies while a peer is suspected."""
 INFLOW_CHECK_TIME_SHARE = 1 / 200
-"""Maximum fraction of the time that the checks for unfinished messages may take."""
+"""Maximum fraction of the thread's time that is spent checking for peers that never finish a message."""
 READ_BATCH_MAX_COUNT = 100
-"""Maximum number of requests or events that are read from one socket before the clock is checked."""
+"""Maximum number of authentication requests or connection events that are read from one socket in a row."""
 _ZAP = "inproc://zeromq.zap.01"
 _WRONG_SECRET, _NOT_ENCRYPTED, _BAD_HANDSHAKE = "denied: wrong secret", "denied: not encrypted", "denied: bad handshake"
 _UNFINISHED, _NO_ZMTP = "denied: unfinished handshake", "denied: no ZMTP"
@@ -66,13 +66,13 @@ _TABLE_FULL = (errno.EMFILE, errno.ENFILE)
 
 
 class Gate:
-    """Authenticates the incoming connections of one ZeroMQ context.
+    """The component that authenticates the incoming connections of one ZeroMQ context.
 
     One thread creates the gate. After that, a single other thread calls `wait` and `close`. Any thread may call `wake`
     and `counts`.
 
     Args:
-        keyring: The keys that are admitted.
+        keyring: The keys with which peers may connect.
     """
 
     def __init__(self, context: ZmqContext, keyring: Keyring, logger: logging.Logger) -> None:
@@ -305,7 +305,7 @@ class Gate:
         self._try_resume()
 
     def _try_resume(self) -> None:
-        """Reject waiting connections, and resume the listeners if the flood is over."""
+        """Close the connections that wait to be accepted, and allow new ones if the flood of connections is over."""
         self._resume_check_at = now = time.monotonic()
         self._resume_check_at += RESUME_CHECK_INTERVAL_S
         self._drop_old_samples(now)

@@ -57,7 +57,7 @@ class HeartbeatConfig:
 
 
 class HeartbeatThread:
-    """Watches one event loop from a separate thread, and publishes heartbeats for it.
+    """A thread that publishes the node's heartbeats, and warns when the node's event loop is blocked.
 
     Args:
         describe_running: Returns a description of the job that is running on the loop, or None. Called in the thread.
@@ -82,7 +82,7 @@ class HeartbeatThread:
         self._snapshot: Frame | None = None
         self._interval_s = CHECK_INTERVAL_S
         self._sequence = 0
-        self._stuck_mark = -1.0  # the mark for which heartbeats were last suspended
+        self._stuck_mark = -1.0  # when the loop last ran before the stall that last stopped the heartbeats
         self._marked_at = 0.0
         self._timer_set_at = 0.0
         self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_INTERVAL_S))  # lateness of the timer over about 15 s
@@ -99,7 +99,10 @@ class HeartbeatThread:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread, and wait until it has closed the publisher and ended. Call this on the event loop."""
+        """Stop the thread, and wait until it has closed the heartbeat socket and exited.
+
+        Call this on the event loop.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._stopped.set()
@@ -109,7 +112,10 @@ class HeartbeatThread:
             self._thread = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     def set_snapshot(self, snapshot: Frame, interval_ms: int, *, is_urgent: bool) -> None:
-        """Set the heartbeat to publish every `interval_ms`, and publish it at once if it is urgent."""
+        """Set the heartbeat frame that is published every `interval_ms`.
+
+        With `is_urgent`, also publish it immediately.
+        """
         self._snapshot = snapshot
         self._interval_s = interval_ms / 1000
         if is_urgent:
@@ -201,7 +207,10 @@ class HeartbeatThread:
             self._log.exception("! heartbeat could not be published")
 
     def _warn_if_blocked(self, now: float, warned_mark: float) -> float:
-        """Log one warning for each time that the loop is blocked. Return the mark of the latest warning."""
+        """Log a warning if the event loop is blocked, but only once for each stall.
+
+        Return the time at which the most recently reported stall began. Pass that value as `warned_mark` next time.
+        """
         mark = self._marked_at
         blocked_s = now - mark
         if blocked_s <= self._warn_s or mark == warned_mark:

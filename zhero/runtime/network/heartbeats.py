@@ -41,15 +41,15 @@ from .sockets import (
 from .watched import Socket, WatchedSocket
 
 LOSS_REPORT_INTERVAL_S = 0.25
-"""Minimum time between two reports of a lost connection to one endpoint. An earlier one is delayed, not dropped."""
+"""Minimum time between two reports that the connection to one endpoint was lost. Extra reports are only delayed."""
 BATCH_INTERVAL_S = 0.1
-"""Heartbeats that arrive within this time after a read are read together.
+"""Time for which incoming heartbeats are collected, so that they can be read together.
 
 Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
 """
 BATCH_MAX_COUNT = 1_000
 SENDER_PREFIX_BYTES = 47
-"""Length of the prefix of a heartbeat frame that identifies its sender and contains nothing else that varies."""
+"""Number of leading bytes of a heartbeat frame that identify the sender. They are equal in all of its heartbeats."""
 _SUBSCRIBER_BACKLOG_MAX_COUNT = 8
 _QUEUED_HEARTBEATS_MAX_COUNT = 10_000
 _MONITOR = "inproc://zhero-beats"
@@ -145,7 +145,7 @@ class HeartbeatSubscriber:
         self._socket.start()
 
     def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
-        """Subscribe to a member's heartbeats, or follow it to a new endpoint. `key` is its `MemberInfo.secret_id`."""
+        """Subscribe to a member's heartbeats, or update the member's endpoint. `key` is its `MemberInfo.secret_id`."""
         if self._endpoint_of.get(incarnation) == endpoint:
             return
         self.disconnect(incarnation)
@@ -177,7 +177,7 @@ class HeartbeatSubscriber:
                 socket.disconnect(endpoint)
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived, without waiting for the next batch."""
+        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
         self._socket.drain()
 
     def close(self) -> None:
@@ -191,10 +191,10 @@ class HeartbeatSubscriber:
         self._incarnations_at.clear()
 
     def _read(self, socket: Socket) -> None:
-        """Read the waiting heartbeats, and deliver only the latest one from each member.
+        """Read the heartbeats that have arrived, and deliver only the latest one from each member.
 
-        After a pause, the TCP buffers hold many old heartbeats. Acting on them would make the node ask about changes
-        that are long resolved.
+        After this process has stalled, the TCP buffers hold many old heartbeats. Acting on them would make the node
+        send queries about cluster changes that are long over.
         """
         latest_by_sender: dict[bytes, bytes] = {}
         try:

@@ -35,22 +35,23 @@ UNFINISHED_MAX_BYTES = 32 * MIB
 UNFINISHED_TOTAL_MAX_BYTES = 256 * MIB
 """Maximum size of all unfinished messages together."""
 PENDING_MAX_BYTES = 512 * MIB
-"""Maximum pending bytes of one connection while the event loop reads nothing."""
+"""Maximum bytes that one connection may send after its last complete message while the event loop is blocked."""
 SUBSCRIBER_MAX_BYTES = 16 * 1024
-"""Maximum total bytes from a subscriber, whose subscriptions libzmq stores. A normal one sends about 700."""
+"""Maximum total bytes that a heartbeat subscriber may send, since libzmq stores them. About 700 bytes are normal."""
 _INFO_BYTES, _RECEIVED_OFFSET = 136, 128
 """Size of `struct tcp_info` up to and including `tcpi_bytes_received`, and the offset of that field."""
 
 
 @dataclass(slots=True)
 class _ConnectionUsage:
-    """The input counters of one connection.
+    """The counts of bytes and messages that one connection has received.
 
     Attributes:
         received_bytes: Total bytes received, as of the last check.
         message_count: Complete messages read, as of the last check.
         base_bytes: The value of `received_bytes` when `message_count` last increased.
-        suspicious_since: The socket's drain count and message count when the pending bytes first became suspicious.
+        suspicious_since: The socket's `drain_count` and message count at the time when the bytes since the last
+            complete message first exceeded `SUSPICIOUS_BYTES`.
     """
 
     received_bytes: int = 0
@@ -98,7 +99,7 @@ class Inflow:
 
     @property
     def has_suspicious(self) -> bool:
-        """Whether a connection has suspiciously many pending bytes, so that the next check should come soon."""
+        """Whether a connection has received many bytes but no complete message, so it needs another check soon."""
         return any(usage.suspicious_since is not None for usage in self._connections.values())
 
     def add_connection(self, descriptor: int) -> None:

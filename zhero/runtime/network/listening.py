@@ -24,9 +24,9 @@ import sys
 from array import array
 
 RESERVE_COUNT = 16
-"""Number of descriptors that a node reserves for its own use during a flood."""
+"""Number of file descriptors that a node reserves, so that it can still work during a flood of connections."""
 FREE_COUNT = 2 * RESERVE_COUNT
-"""Number of descriptors that must be free before a listener resumes."""
+"""Number of file descriptors that must be free before a paused listening socket accepts connections again."""
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 """Linux's `SO_ATTACH_FILTER` and `SO_DETACH_FILTER`, which the `socket` module does not define."""
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
@@ -36,7 +36,7 @@ _REJECT_BATCH_MAX_COUNT = 10_000
 
 
 class PausableListener:
-    """A duplicate of one of libzmq's listening sockets, through which it can be paused.
+    """A duplicate of one of libzmq's listening sockets. It is used to stop new connections temporarily.
 
     Args:
         descriptor: libzmq's file descriptor for the socket.
@@ -77,7 +77,7 @@ class PausableListener:
                 pass
 
     def reject_pending(self) -> int:
-        """Accept and close all waiting connections, so that libzmq stops retrying them. Return their number."""
+        """Accept and close all waiting connections, so that libzmq stops trying to accept them. Return their number."""
         count = 0
         if self._spare is not None:
             os.close(self._spare)
@@ -97,7 +97,7 @@ class PausableListener:
         return count
 
     def close(self) -> None:
-        """Close the duplicate. Call this before libzmq closes the socket, or the port would stay open."""
+        """Close the duplicate socket. Call this before libzmq closes the original, or the port would stay open."""
         self._socket.close()
         if self._spare is not None:
             os.close(self._spare)
@@ -112,14 +112,14 @@ class PausableListener:
 
 
 class DescriptorReserve:
-    """File descriptors that are held open, so that they can be released when a flood has used up all others."""
+    """Spare file descriptors. They are released when a flood of connections has used up all other descriptors."""
 
     def __init__(self) -> None:
         self._descriptors: list[int] = []
         self.fill()
 
     def fill(self) -> None:
-        """Open descriptors until the reserve is full or none are left."""
+        """Open spare file descriptors until there are `RESERVE_COUNT` of them, or the process cannot open more."""
         try:
             while len(self._descriptors) < RESERVE_COUNT:
                 self._descriptors.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))

@@ -182,13 +182,13 @@ class Network:
         return member, seeds
 
     async def _bind(self) -> tuple[str, str]:
-        """Bind the configured endpoint, or a free port if another local node of the cluster holds that one.
+        """Bind the configured endpoint. If another node of this cluster on this host uses that port, bind a free port.
 
         Returns:
             The endpoint that was requested, and the bound endpoint with its actual port.
 
         Raises:
-            BindFailed: Another program holds the port, or `advertise` names a port, so that no other port would work.
+            BindFailed: Another program uses the port, or `advertise` names a port, so that no other port would work.
         """
         requested = self._config.bind
         try:
@@ -205,7 +205,7 @@ class Network:
         return free_endpoint, inbox
 
     def _claim_shared_port(self) -> None:
-        """Bind the configured port as well, if the local node that held it has released it."""
+        """Start listening on the configured port too, if another node on this host was using it and has released it."""
         if self._shared_endpoint and self._transport.bind_shared_port(self._shared_endpoint):
             self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
             self._announce(self._entry)
@@ -222,17 +222,17 @@ class Network:
 
     @property
     def has_older_local_node(self) -> bool:
-        """Whether one of the seeds is a local node that started before this one. Valid after `open`."""
+        """Whether this node has found a node on the same host that started earlier. The value is valid after `open`."""
         return self._seeds.has_older_local_node
 
     def listen(self) -> None:
-        """Start reading the sockets, and keep looking for seeds in the background."""
+        """Start reading the sockets, and keep searching for the addresses of other nodes in the background."""
         self._transport.listen()
         self._is_open = True
         self._discovery_task = self._spawn(self._discover_seeds())
 
     def leave(self) -> None:
-        """Unregister this node and stop looking for seeds, because it is about to leave."""
+        """Remove this node from local discovery and stop searching for other nodes, before this node leaves."""
         self._directory.withdraw()
         if self._discovery_task is not None:
             if not self._loop.is_closed():
@@ -240,7 +240,10 @@ class Network:
             self._discovery_task = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     async def _close(self) -> None:
-        """Close the sockets, and give queued frames a moment to be sent. The publisher and gate are already closed."""
+        """Close the sockets, and wait briefly for queued frames to be sent.
+
+        The heartbeat socket and the authentication gate have already been closed.
+        """
         self._is_open = False
         if not self._loop.is_closed():  # otherwise the tasks have ended with the loop
             for task in self._tasks:
@@ -253,13 +256,13 @@ class Network:
         return {**self.gate.counts(), **self._transport.dropped}
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived, without waiting for the next batch."""
+        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
         self._transport.catch_up()
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def execute(self, effect: NetworkEffect) -> None:
-        """Execute one network effect of the engine. Effects are ignored before `listen` and after closing."""
+        """Perform a network action that the engine has requested. Do nothing before `listen` or after closing."""
         if not self._is_open:
             return
         if isinstance(effect, Send):

@@ -33,15 +33,18 @@ from .watched import WatchedSocket
 TEMPORARY_CONNECTION_S = 5.0
 """Time for which a temporary connection stays open after its last use."""
 REFUSALS_BEFORE_REPORT_COUNT = 2
-"""Number of failed handshakes before a rejection is reported. A single one may come from a node that is stopping."""
+"""Number of failed handshakes after which the node reports that a peer rejects it.
+
+One failure is not enough, because the peer may just be stopping.
+"""
 TEMPORARY_CONNECTIONS_MAX_COUNT = 256
 _QUEUED_FRAMES_MAX = 1_000
 _UNREAD_REPLIES_MAX_COUNT = 100
-"""Maximum number of unread replies per socket. None of them is essential."""
+"""Maximum number of unread replies that an outgoing socket queues. Losing such a reply is harmless."""
 _REPORTED_MAX_COUNT = 256
 
 RejectionHandler = Callable[[str, str], None]
-"""A callback that receives an endpoint and the reason why the node there rejects this one."""
+"""A callback that receives the endpoint of a node which has rejected this node, and the reason for the rejection."""
 
 
 class _Dealer:
@@ -63,7 +66,7 @@ class _Dealer:
         return True
 
     def make_permanent(self) -> None:
-        """Cancel the close timer and stop monitoring handshakes, because the peer is now a member."""
+        """Keep this temporary connection open and stop monitoring its handshakes, because the peer is now a member."""
         if self.close_timer is not None:
             self.close_timer.cancel()
             self.close_timer = None
@@ -124,7 +127,7 @@ class PeerConnections:
         self._unconnected[incarnation] = endpoint, key
 
     def _open_connection(self, incarnation: Incarnation) -> _Dealer | None:
-        """Open the connection to a member. If no descriptor is left, return None; the next frame tries again."""
+        """Open the connection to a member. Return None if no file descriptor is left; the next send tries again."""
         address = self._unconnected[incarnation]
         try:
             dealer = self._reuse_temporary(address) or self._new_dealer(*address)
@@ -137,7 +140,10 @@ class PeerConnections:
         return dealer
 
     def _reuse_temporary(self, address: tuple[str, str]) -> _Dealer | None:
-        """Make the temporary connection to an address permanent and return it, or return None if there is none."""
+        """Make the temporary connection to this address permanent and return it.
+
+        Return None if no such connection exists.
+        """
         dealer = self._temporary.pop(address, None)
         if dealer is not None:
             dealer.make_permanent()
@@ -163,7 +169,10 @@ class PeerConnections:
         return True
 
     def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
-        """Send a frame to any node at an endpoint. Each key is tried, because the node's key is not known."""
+        """Send a frame to whichever node listens at the endpoint.
+
+        That node's encryption key is unknown, so try each key.
+        """
         for key in self._keyring.marks:
             address = endpoint, key
             try:
@@ -230,7 +239,10 @@ class PeerConnections:
                 self._drop("receiver is slow")
 
     def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
-        """Drop a reply on a send-only connection, and report it if it is a rejection."""
+        """Discard a reply that arrived on a send-only connection.
+
+        If the reply rejects this node, report the rejection.
+        """
         if not parts:
             return
         self._drop("answer to a member")

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from ...cluster.directory import NodeEntry, parse_endpoint
 
 REGISTRATION_WAIT_S = 1.0
-"""Time to wait for the holder of a port to register. A node binds first and registers shortly afterwards."""
+"""Time to wait for the node that uses a port to appear in local discovery. A node binds before it registers."""
 POLL_INTERVAL_S = 0.02
 
 

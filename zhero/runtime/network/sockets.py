@@ -29,14 +29,14 @@ from .inflow import Inflow
 from .watched import Socket, WatchedSocket
 
 WRONG_IDENTITY = "denied: another's name"
-"""Drop reason for a frame whose sender is not the node that authenticated on the connection."""
+"""The reason that is counted when a frame is dropped because its sender is not the node that authenticated."""
 
 ZmqContext = zmq.Context[Socket]
 
 MESSAGE_MAX_BYTES = FRAME_MAX_BYTES + 64
-"""Size limit for libzmq, which applies to the encrypted frame. Encryption adds 33 bytes."""
+"""The message size limit for libzmq. It applies after encryption, which adds 33 bytes to a frame."""
 SOCKETS_MAX_COUNT = 8_192
-"""Maximum number of sockets in a context. Each member and each temporary connection needs one."""
+"""Maximum number of sockets in a ZeroMQ context. Each member and each temporary connection needs one socket."""
 LINGER_MS = 200
 """Time for which queued frames may still be sent after a socket is closed."""
 RECONNECT_MS = (100, 300)
@@ -45,14 +45,14 @@ CONNECT_TIMEOUT_MS = 3_000
 UNACKED_TIMEOUT_MS = 3_000
 """Time without a TCP acknowledgement after which a connection is closed and opened again.
 
-TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long again. Only
-Linux and Windows support this limit. On Linux it also applies while the peer acknowledges packets but reads nothing, as
-a stopped process does.
+TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long as the outage
+lasted. Only Linux and Windows support this limit. On Linux the limit also applies while the peer acknowledges packets
+but reads nothing, as a stopped process does.
 """
 HANDSHAKE_MS = 5_000
 BACKLOG = 1_024
 SKIP_BATCH_COUNT = 100
-"""Number of excess parts of a message that are discarded in one call."""
+"""Maximum number of parts that one read discards when a multipart message has too many parts."""
 CONNECTIONS_MAX_COUNT = 10_000
 """Maximum number of connections whose file descriptors a `MessageReader` caches."""
 _HANDSHAKE_FAILED = (
@@ -203,7 +203,7 @@ class DropCounter:
 
 
 def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
-    """Read one multipart message, and keep at most `parts_max + 1` parts, so that the caller can detect an excess.
+    """Read one multipart message. Keep at most `parts_max + 1` parts, so that the caller can detect too many parts.
 
     Raises:
         zmq.Again: No message is waiting.
@@ -240,7 +240,7 @@ class MessageReader:
         self.user = ""
 
     def read(self, socket: Socket) -> list[bytes]:
-        """Return the next message, or an empty list if this call only discarded excess parts.
+        """Return the parts of the next message, or an empty list if this call only discarded parts of an oversized one.
 
         Raises:
             zmq.Again: No message is waiting.
@@ -284,7 +284,7 @@ class MessageReader:
 
 
 def _user_of(part: zmq.Frame) -> str:
-    """Return the user id that the gate assigned to the part's connection, or ""."""
+    """Return the authenticated user id of the connection on which this message part arrived, or else ""."""
     try:
         return str(part.get("User-Id"))
     except (zmq.ZMQError, UnicodeDecodeError):

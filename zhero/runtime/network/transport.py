@@ -47,12 +47,12 @@ def _ignore_rejection(endpoint: str, reason: str) -> None:
 
 
 class Transport:
-    """The sockets of one node, except the heartbeat publisher and the gate, which the heartbeat thread owns.
+    """The sockets of one node, except those that the heartbeat thread uses for publishing and for authentication.
 
     Args:
         cluster: The cluster name. Frames from other clusters are rejected.
         on_frame: Called on the event loop with each frame, and with whether more frames are waiting.
-        on_lost: Called with each incarnation whose established connection was lost. It may still be alive.
+        on_lost: Called with each member whose established connection was lost. That member may still be alive.
         on_rejected: See `PeerConnections`.
         keyring: The keys for admitting peers and for connecting to them.
     """
@@ -86,12 +86,14 @@ class Transport:
         return self._drop.counts
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived, without waiting for the next batch."""
+        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
         for subscriber in self._subscribers.values():
             subscriber.catch_up()
 
     def open(self, endpoint: str, local: Incarnation) -> str:
-        """Bind the inbox, and return the bound endpoint with its actual port. Nothing is read until `listen`.
+        """Bind the socket that receives frames, and return its endpoint with the actual port.
+
+        `listen` starts the reading.
 
         Args:
             local: This node's incarnation, used as the sender of rejections.
@@ -122,7 +124,7 @@ class Transport:
             raise
 
     def bind_shared_port(self, endpoint: str) -> bool:
-        """Bind the inbox to a second endpoint as well. Return False if the endpoint is in use."""
+        """Bind the receiving socket to an additional endpoint. Return False if that endpoint is in use."""
         try:
             with self._inbox.access() as socket:
                 bind(socket, endpoint, "can't listen at")
@@ -131,7 +133,7 @@ class Transport:
         return True
 
     def create_publisher(self, endpoint: str) -> HeartbeatPublisher:
-        """Create the heartbeat publisher. The caller must close it before `term`.
+        """Create the socket that publishes heartbeats. The caller must close that socket before calling `term`.
 
         Raises:
             BindFailed: The endpoint is in use.
@@ -164,7 +166,10 @@ class Transport:
         self._context.term()
 
     def _subscriber_for(self, key: str) -> HeartbeatSubscriber:
-        """Return the heartbeat subscriber for a key. All members share one, unless each node has its own key."""
+        """Return the socket that receives heartbeats from the members that use this encryption key.
+
+        A single socket serves all members, unless each node has its own key.
+        """
         key = key if self._keyring.is_per_node else ""
         if key not in self._subscribers:
             common = self._context, self._tag, self._keyring, self._rng, self._drop
@@ -174,7 +179,10 @@ class Transport:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def connect(self, member: MemberInfo) -> None:
-        """Register a member as a receiver and subscribe to its heartbeats, or update its endpoints."""
+        """Prepare to send frames to a member, and subscribe to its heartbeats.
+
+        For a known member, update its endpoints.
+        """
         if self._is_open:
             self._routing_ids.pop(member.incarnation, None)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)

@@ -28,13 +28,13 @@ _FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
 
 
 class WatchedSocket:
-    """Owns a socket and, after `start`, reads it on the running loop whenever a message has arrived.
+    """A wrapper that owns a ZeroMQ socket. After `start`, it reads each arriving message on the running event loop.
 
     Args:
-        read: reads and handles one message; raises `zmq.Again` if there is none.
-        batch_s: after a read, wait this long and then read all that has arrived. A wake-up costs several times as much
-            as reading a small message.
-        inflow: counts how often the socket was read until it was empty.
+        read: Reads and handles one message. It raises `zmq.Again` if no message is waiting.
+        batch_s: The time to wait after a read, before all messages that arrived meanwhile are read together. A wake-up
+            costs several times as much as reading a small message.
+        inflow: Counts how often the socket was read until it was empty.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class WatchedSocket:
         self._check()
 
     def close(self, linger_ms: int | None = None) -> None:
-        """Stop reading and close the socket. `linger_ms` overrides how long queued messages may take to leave."""
+        """Stop reading and close the socket. `linger_ms` overrides how long queued messages may still be sent."""
         if self._is_reading:
             self._is_reading = False
             self._loop.remove_reader(self._descriptor)
@@ -89,7 +89,7 @@ class WatchedSocket:
             self._check()
 
     def drain(self) -> None:
-        """Read all waiting messages, for a limited time. Any that remain are read in the next loop iteration."""
+        """Read the waiting messages for a limited time. The remaining messages are read in the next loop iteration."""
         has_read, until = False, time.monotonic() + DRAIN_TURN_MAX_MS / 1000
         while self._is_reading:
             self._more = None
@@ -113,7 +113,7 @@ class WatchedSocket:
             self._batch(has_read)
 
     def has_more(self) -> bool:
-        """Return whether another message waits behind the one that is being handled."""
+        """Return whether another message is waiting after the message that is being handled."""
         if self._more is None:
             self._more = self._is_readable()
         return self._more
@@ -134,7 +134,7 @@ class WatchedSocket:
         self.drain()
 
     def _batch(self, has_read: bool) -> None:
-        """Read by timer while messages keep arriving, and by descriptor after an interval without any."""
+        """Choose what triggers the next read: a timer while messages keep arriving, and otherwise the socket."""
         if self._scheduled is not None or not self._is_reading:
             return
         if has_read:
