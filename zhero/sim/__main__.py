@@ -52,7 +52,10 @@ def main(arguments: list[str] | None = None) -> int:
     )
     parser.add_argument("--minutes", type=float, default=10, metavar="M", help="duration of --soak (default: 10)")
     parser.add_argument(
-        "--disks", choices=("some", "all", "none"), default="some", help="which simulations have disks (default: some)"
+        "--disks",
+        choices=("some", "all", "none"),
+        default="some",
+        help="which simulations give their nodes disks (default: some)",
     )
     helps: dict[Feature, str] = {
         "cron": "add tasks with cron schedules",
@@ -112,7 +115,7 @@ def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple
 
 
 def run_failed(processes: int) -> int:
-    """Run every seed in `FAILED_SEEDS` and return the exit code. Coverage is not checked."""
+    """Run every seed in `FAILED_SEEDS` and return the exit code. The seeds need not cover all required situations."""
     summary = summarize(
         chain.from_iterable(run_seeds(seeds, processes, disks) for disks, seeds in FAILED_SEEDS.items())
     )

@@ -1,7 +1,8 @@
 """Runs many seeds in a process pool and summarizes the results.
 
-A failed seed is reported with the command that replays it and the relevant part of its trace. A large run also fails if
-a situation listed in `coverage` never occurred: a run in which no queue was ever full proves nothing about full queues.
+A failed seed is reported with the command that replays it and the relevant part of its trace. A large set of seeds also
+fails if a situation listed in `coverage` never occurred. For example, simulations in which no queue was ever full prove
+nothing about full queues.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from .trace import InvariantViolation
 from .workload import Feature
 
 COVERAGE_MIN_SEEDS = 60
-"""The number of seeds from which a run must cover all `COMMON_SITUATIONS`.
+"""The minimum number of seeds that are required to cover all `COMMON_SITUATIONS` between them.
 
-A run with this many seeds that have disks must also cover all `DISK_SITUATIONS`.
+If this many of the seeds have disks, they must also cover all `DISK_SITUATIONS`.
 """
 RARE_COVERAGE_MIN_SEEDS = 400
-"""The number of seeds from which a run must also cover all `RARE_SITUATIONS`."""
+"""The minimum number of seeds that are required to cover all `RARE_SITUATIONS` between them."""
 
 
 @dataclass(slots=True)
@@ -124,7 +125,7 @@ class SeedSummary:
 
     @property
     def missing_coverage(self) -> list[str]:
-        """The situations that the run should have covered but did not."""
+        """The situations that should have occurred in at least one of the simulations but did not."""
         disks_count = self.coverage["world with disks"]
         required = list[str](DISK_SITUATIONS if disks_count >= COVERAGE_MIN_SEEDS else ())
         if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model

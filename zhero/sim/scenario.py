@@ -16,7 +16,7 @@ from .environment.routes import NetworkQuality
 
 LARGE_CLUSTER_COUNT = 50
 _LARGE_CLUSTER_EVERY = 128
-"""One in this many seeds has `LARGE_CLUSTER_COUNT` nodes."""
+"""One in this many seeds simulates a cluster of `LARGE_CLUSTER_COUNT` nodes."""
 _LARGE_CLUSTER_REMAINDER = 77
 
 SeedEndpoints = Literal["all", "some", "first"]
@@ -45,18 +45,19 @@ that is intact. A "twin" is a second process with an existing node id.
 """
 
 FIREWALL = (3_000, 12_000)
-"""The range of the mean interval for a firewall that briefly refuses connections, as when its rules are reloaded.
+"""The range for the mean time between two faults in which a firewall briefly refuses connections.
 
-One in `_FIREWALL_EVERY` seeds has this fault. It is drawn from a separate generator, so it does not alter other seeds.
+A real firewall does this when its rules are reloaded. One in `_FIREWALL_EVERY` seeds has this fault. The choice uses a
+separate random generator, so it does not change the simulations of other seeds.
 """
 _FIREWALL_EVERY = 8
 
 _SINGLE_NODE_FAULTS = ("crash", "pause", "block")
 """The faults that apply to a single node."""
 _HARMLESS_FAULTS = ("leave", "block", "loss")
-"""Disturbances that the cluster must not treat as faults.
+"""Disturbances that must never cause a lost or repeated job.
 
-These are a graceful shutdown, a loop blocked for less than `STUCK_AFTER_MS`, and a reconnect.
+These are a graceful shutdown, an event loop that is blocked for less than `STUCK_AFTER_MS`, and a reconnect.
 """
 
 
@@ -146,7 +147,7 @@ def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
 
 
 _OPTIONAL_EVERY = 4
-"""One in this many simulations with disks has optional journals, which the user did not explicitly enable."""
+"""One in this many simulations with disks uses optional journals, which a node may run without if its disk fails."""
 OUTAGES: dict[str, tuple[int, int]] = {
     "blackout": (4_000, 15_000),
     "power cut": (6_000, 20_000),
@@ -156,7 +157,7 @@ OUTAGES: dict[str, tuple[int, int]] = {
     "failing sync": (8_000, 25_000),
     "damage": (8_000, 25_000),
 }
-"""For each kind of disk fault or blackout, the range from which the mean interval is drawn, in virtual ms."""
+"""For each kind of disk fault or outage, the range for the mean time between two injections, in simulated ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +181,7 @@ class DiskScenario:
     wait_ms: int = 0
 
     def draw_optional_journals(self, seed: int) -> DiskScenario:
-        """Return this scenario unchanged or, for some seeds, a variant with optional journals."""
+        """Return a copy of this scenario that uses optional journals if the seed selects them, or else `self`."""
         rng = Random(f"journals by default of {seed}")
         if rng.randrange(_OPTIONAL_EVERY):
             return self

@@ -1,8 +1,8 @@
 """One simulation: nodes, their executors, their callers and a network, all running in virtual time.
 
-Every decision is drawn from seeded random generators. No real clock, thread or set order has any influence, so a seed
-always produces the same trace. Time is a heap of events and jumps from one event to the next. True time is counted in
-microseconds, while each node sees whole milliseconds on its own clock.
+Every decision comes from seeded random generators. No real clock, thread or set order has any influence, so a seed
+always produces the same trace. Future events are kept in a heap, and time jumps from one event to the next. Simulation
+time is counted in microseconds, while each node sees whole milliseconds on its own clock.
 
 A simulation has two phases. In the load phase, nodes start and find each other, callers send requests, faults are
 injected, and task definitions and worker counts change. In the liveness phase, the load stops and all faults are
@@ -44,19 +44,22 @@ from .workload import ENQUEUED_TASKS, FEATURE_TASKS, Feature, SimOptions, SimTas
 
 CLUSTER = "sim"
 DISK_PROBABILITY = 1 / 3
-"""The fraction of randomly drawn simulations that have disks."""
+"""The fraction of randomly generated simulations whose nodes have disks."""
 DiskMode = Literal["some", "all", "none"]
 JOBS_MIN_COUNT = 120
-"""The number of jobs that a simulation must create before its load phase ends."""
+"""The number of jobs that a simulation must create before its callers stop sending requests."""
 LOAD_MAX_US = 90_000_000
 CLUSTER_LOAD_US = (8_000_000, 20_000_000, 2_000_000)
-"""The length of a cluster's load phase: minimum, maximum, and reduction per node.
+"""How long callers send requests to a cluster: the minimum, the maximum, and the reduction for each node.
 
 A larger cluster does more work per second, so it needs less time.
 """
 HEALTHY_PERIOD_US = 25_000_000
 RESTART_PERIOD_US = 12_000_000
-"""The fault-free time before the final blackout, and the time that the nodes get to restart after it."""
+"""The time that the nodes get to restart after all of them are killed near the end of a simulation.
+
+`HEALTHY_PERIOD_US` is the time without faults before they are killed.
+"""
 STALL_MAX_US = 300_000_000
 _CLOCK_OFFSET_MAX_MS = 3_600_000
 _POLL_INTERVAL_US = 100_000
@@ -145,7 +148,7 @@ class Simulation:
         self._load_ends_us = 0
 
     def wall_clock_ms(self, address: str) -> int | None:
-        """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
+        """Return the wall clock at an address in ms since the epoch, or None if wall clocks are not simulated."""
         return self.start_ms + self.now_us // 1000 + skew_ms(address) if self._has_wall_clocks else None
 
     def _draw_disks(self, disks: DiskScenario | DiskMode) -> DiskScenario | None:
@@ -163,11 +166,11 @@ class Simulation:
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation has one node without a disk, whose every step a model can predict."""
+        """Whether the simulation has a single node without a disk. Only such a node is compared with the model."""
         return self.scenario.nodes == 1 and self.disks is None
 
     def _draw_addresses(self) -> list[SimAddress]:
-        """Draw the addresses at which nodes run, each with its clock, tasks, disk and seed endpoints."""
+        """Randomly generate the addresses at which nodes run, each with its clock, tasks, disk and seed endpoints."""
         rng, scenario = self.rng, self.scenario
         # The last address is reserved for a process with a duplicate node id.
         names = [f"web-{number}" for number in range(1, scenario.nodes + scenario.late_nodes + 2)]
@@ -204,9 +207,9 @@ class Simulation:
         return addresses
 
     def _draw_tasks_and_workers(self, *, is_first: bool) -> tuple[list[TaskSpec], int]:
-        """Draw the tasks and the worker count of one address.
+        """Randomly choose the tasks and the number of workers for the node at one address.
 
-        Most addresses have all tasks, some lack a few, and some have no workers.
+        Most nodes have all tasks, some lack a few tasks, and some have no workers.
         """
         rng, specs = self.rng, [sim_task.spec for sim_task in self.workload.sim_tasks]
         if self.scenario.nodes == 1 or is_first:
@@ -237,14 +240,14 @@ class Simulation:
 
     @property
     def node(self) -> SimNode:
-        """The current process at the first address."""
+        """The most recent process at the simulation's first address."""
         node = self.addresses[0].node
         assert node is not None
         return node
 
     @property
     def local_caller(self) -> SimLocalCaller:
-        """The local caller in the process at the first address."""
+        """The simulated application code that runs in the same process as the first node."""
         local_caller = self.addresses[0].local_caller
         assert local_caller is not None
         return local_caller
@@ -321,7 +324,7 @@ class Simulation:
             self.now_us = max(self.now_us, at_us)
 
     def end_load_within(self, within_ms: int) -> None:
-        """End the load phase within `within_ms` at the latest."""
+        """End the phase in which requests are sent and faults are injected, after at most `within_ms`."""
         self._load_ends_us = min(self._load_ends_us, self.now_us + within_ms * 1000)
 
     # --- phases -------------------------------------------------------------------------------------------------------
@@ -442,7 +445,10 @@ class Simulation:
     # --- load -----------------------------------------------------------------------------------------------------
 
     def _repeat_during_load(self, mean_ms: int, action: Callable[[], None]) -> None:
-        """Run `action` at random intervals with a mean of `mean_ms` until the load phase ends. 0 means never."""
+        """Run `action` at random intervals while callers send requests.
+
+        `mean_ms` is the mean interval; 0 means never.
+        """
         if mean_ms:
             self.call_later(
                 int(self.rng.expovariate(1) * mean_ms * 1000), lambda: self._run_and_repeat(mean_ms, action)
@@ -469,7 +475,7 @@ class Simulation:
             address.live_node.define(specs)
 
     def _resize_executor(self) -> None:
-        """Add a slot to one executor, as when a job awaits another job, or remove all its slots for a while."""
+        """Give one executor an extra worker slot, as when a job awaits another job, or remove its slots for a while."""
         address = self._pick_live_address()
         if address is None or address.live_node is None or not address.workers:
             return

@@ -1,8 +1,8 @@
 """The trace of a simulation: its steps, their text form, and the exception that quotes them.
 
-A *step* is one input to one engine, together with the log entries and effects that it produced. Checkers inspect steps,
-`--trace` prints them, and an `InvariantViolation` quotes the steps that mention the affected job. Steps hold references
-to objects and are formatted only on demand.
+A *step* is one call into one engine, together with the log entries and effects that it produced. Checkers inspect
+steps, `--trace` prints them, and an `InvariantViolation` quotes the steps that mention the affected job. Steps hold
+references to objects and are formatted only on demand.
 
 Trace lines use the markers of a node's log: `→` input, `←` output, `·` event, `!` warning.
 """
@@ -51,8 +51,7 @@ _LIST_MAX_COUNT = 6
 _BYTES_MAX = 12
 _TRACE_TAIL_COUNT = 30
 _TRACE_HEAD_COUNT = 10
-"""The number of leading lines kept when a long trace is shortened. They show which caller enqueued the job, and where.
-"""
+"""The number of leading lines that are kept when a long trace is shortened. They show how the job was enqueued."""
 _LINE_MAX_CHARS = 300
 _CONTEXT_CHARS = (60, 160)
 _MEMBERSHIP_EVENTS = (
@@ -102,7 +101,10 @@ class TraceStep:
     is_about_jobs: bool = False
 
     def answers(self) -> dict[Caller, list[Answer]]:
-        """Return the replies in this step by caller. The parts of a long job list are joined into one reply."""
+        """Return the replies that the engine produced, by caller.
+
+        A job list sent in several parts counts as one reply.
+        """
         found: dict[Caller, list[Answer]] = {}
         partial_lists: dict[Caller, list[Any]] = {}
         for effect in self.effects[: self.executed_count]:
@@ -133,7 +135,10 @@ class TraceStep:
         }
 
     def classify(self) -> None:
-        """Set `is_about_jobs` for the checkers, after the engine has processed the input."""
+        """Set `is_about_jobs`, which selects the checkers to run.
+
+        Call this after the engine has returned its effects.
+        """
         self.is_about_jobs = bool(self.calls or self.entries) or any(map(_is_about_jobs, self.effects))
 
     def format_lines(self, max_items: int = _LIST_MAX_COUNT) -> Iterator[str]:
@@ -261,7 +266,11 @@ class InvariantViolation(Exception):
         self.trace: list[str] = []
 
     def attach_trace(self, steps: Sequence[TraceStep]) -> None:
-        """Store the trace lines that mention a subject, each under its step's first line, and then the last step."""
+        """Attach the part of the trace that explains this violation.
+
+        This part consists of the lines that mention one of `subjects`, the first line of each step that has such lines,
+        and the last step.
+        """
         for step in steps:
             line_pairs = list(zip(step.format_lines(), step.format_lines(sys.maxsize), strict=True))
             matching = [self._excerpt(short, full) for short, full in line_pairs if self._mentions(full)]
@@ -279,7 +288,7 @@ class InvariantViolation(Exception):
         return any(subject in text_line for subject in self.subjects)
 
     def _excerpt(self, short: str, full: str) -> str:
-        """Return the short form of a line or, if that omits every subject, the full form around the first subject."""
+        """Return a trace line's short form if it mentions one of `subjects`, or else an excerpt of the full form."""
         if self._mentions(short[:_LINE_MAX_CHARS]):
             return short[:_LINE_MAX_CHARS]
         at = min(found for subject in self.subjects if (found := full.find(subject)) >= 0)

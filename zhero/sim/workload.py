@@ -1,7 +1,7 @@
 """The simulated tasks, and the random calls that enqueue, cancel, await and inspect their jobs.
 
-No task code runs in a simulation. A `SimTask` pairs a task definition with a description of how its runs behave. A
-`Workload` draws calls and remembers the replies, so that later calls refer to jobs that exist.
+No task code runs in a simulation. A `SimTask` pairs a task definition with a description of how its jobs behave. A
+`Workload` generates random calls and remembers the replies, so that later calls refer to jobs that exist.
 
 Each simulation makes some kinds of calls rare and others frequent (swarm testing). An even mix would hide the bugs that
 appear only when one kind of call dominates.
@@ -69,10 +69,10 @@ class SimTask:
     stoppable: bool = True
 
     def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
-        """Draw the duration and the outcome of one run.
+        """Randomly choose the duration and the outcome of one attempt of a job.
 
         Returns:
-            The duration in milliseconds, and the report that the executor sends when the run ends.
+            The duration in milliseconds, and the report that the executor sends when the attempt ends.
         """
         duration_ms = rng.randint(*self.run_ms)
         (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
@@ -183,8 +183,7 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
 _SMALL_CHUNKS_EVERY = 4
-"""One in this many seeds uses tiny chunks, so that even a shard of two jobs moves to a new primary in several chunks.
-"""
+"""One in this many seeds transfers shards in tiny parts, so that even a shard of two jobs needs several messages."""
 _SMALL_CHUNKS_REMAINDER = 1
 
 
@@ -259,8 +258,8 @@ class Workload:
     Args:
         sim_tasks: The tasks to use. None means all of `ENQUEUED_TASKS` and some of `PERIODIC_TASKS`.
         periodic_share: The fraction of `PERIODIC_TASKS` to use if `sim_tasks` is None.
-        is_single_node: Whether there is only one node. Only then does a reload change periods, because the nodes of a
-            cluster must agree on a task's definition.
+        is_single_node: Whether there is only one node. Only then may a code reload change the period of a task, because
+            the nodes of a cluster must agree on a task's definition.
         feature_tasks: Additional tasks. If there are any, callers also pause tasks.
     """
 
@@ -327,7 +326,7 @@ class Workload:
         self._weights = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in generators]
 
     def draw(self, ids: IdSource) -> Call:
-        """Draw a caller's next call. New jobs take their ids from `ids`."""
+        """Return a random next call for a caller. New jobs take their ids from `ids`."""
         (generator,) = self._rng.choices(self._generators, self._weights)
         call = generator(ids)
         if isinstance(call, Enqueue):
@@ -343,11 +342,11 @@ class Workload:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
     def draw_enqueue(self, ids: IdSource) -> Call:
-        """Draw an ordinary enqueue call, to be sent to a node that is shutting down."""
+        """Return a random ordinary enqueue call, to be sent to a node that is shutting down."""
         return self._enqueue_single(ids)
 
     def draw_reloaded_specs(self) -> list[TaskSpec]:
-        """Draw the task definitions after a code change: most are unchanged, some are changed and some are removed."""
+        """Return the task definitions after a random code change, which modifies or removes a few of the tasks."""
         rng = self._rng
         specs: list[TaskSpec] = []
         for sim_task in self.sim_tasks:
@@ -435,7 +434,7 @@ class Workload:
         return call
 
     def _enqueue_workflow(self, ids: IdSource) -> Call:
-        """Draw a workflow whose steps depend on earlier steps. Some steps run even if a dependency fails."""
+        """Return a call that enqueues a random workflow. Some of its steps run even if a step that they need fails."""
         rng, steps = self._rng, list[NewStep]()
         tasks = [sim_task.spec.name for sim_task in self._enqueued_tasks if sim_task.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
@@ -445,19 +444,22 @@ class Workload:
         return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps)
 
     def _pause(self, ids: IdSource) -> Call:
-        """Draw a call that pauses a task briefly or resumes it. Pauses are short because all jobs must finish."""
+        """Return a random call that pauses or resumes a task.
+
+        A task is paused only briefly, as all jobs must finish.
+        """
         rng = self._rng
         where = rng.choice((NO_PARAMS, encode({"text": "xxx"}, "params")))
         return PauseJobs(rng.choice(self.sim_tasks).spec.name, where, rng.randint(1, 5_000), rng.random() < 0.3)
 
     def _enqueue_over_limit(self, ids: IdSource) -> Call:
-        """Draw a batch with more jobs than the task's limits have permits for."""
+        """Return a call that enqueues more jobs of a task than its concurrency or rate limits allow at once."""
         return self._build_enqueue(
             [ids.take() for _ in range(self._rng.randint(3, 8))], task=self._rng.choice(self._limited)
         )
 
     def _draw_invalid_call(self, ids: IdSource) -> Call:
-        """Draw a call that the node must refuse."""
+        """Return a random invalid call, which the node must refuse."""
         call = self._build_enqueue([ids.take()])
         oversize_bytes = self._limits.payload_max_bytes + 1
         return self._rng.choice(

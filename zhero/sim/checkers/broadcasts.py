@@ -1,8 +1,9 @@
 """Checks that a broadcast (a job with scope "all") runs once on every member that has the task and a worker (P5).
 
-Only the primary knows exactly when it fanned the broadcast out, so this checker uses a conservative rule. It considers
-the members that had the task and a worker, and suffered no fault, from before the enqueue call until the broadcast
-finished. Each of them must have run its child job and must appear in the result.
+A broadcast creates one *child job* per member. Only the primary knows exactly when it created them, so this checker
+uses a conservative rule. It considers only members that had the task and a worker, and suffered no fault, from before
+the enqueue call until the broadcast finished. Each of these members must have run its child job and must appear in the
+result.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory
 
 _PROPAGATION_US = 3_000_000
-"""The time after which every node knows of a new member and its tasks."""
+"""The time within which every node is sure to learn of a new member and its tasks."""
 
 
 class BroadcastChecker:
@@ -30,10 +31,10 @@ class BroadcastChecker:
         self._coverage = coverage
 
     def on_job_finished(self, node: SimNode, history: JobHistory, at_us: int) -> None:
-        """Check that every eligible member ran its child job of a finished broadcast.
+        """Check that a broadcast that has just finished was run by every member that was able to run it.
 
         Raises:
-            InvariantViolation: A member was left out.
+            InvariantViolation: Such a member did not run the broadcast.
         """
         since_us = history.stored_since_us
         if (
@@ -53,7 +54,7 @@ class BroadcastChecker:
         self._coverage["broadcast to several members"] += len(members) > 1
 
     def on_answer(self, answer: Answer, at_us: int) -> None:
-        """Check the per-member results in a reply about a finished broadcast.
+        """Check the per-member results that a caller receives for a finished broadcast.
 
         Raises:
             InvariantViolation: A member is missing from the reply, or is wrongly reported as skipped.
@@ -81,7 +82,10 @@ class BroadcastChecker:
         return child is not None and bool(child.runs)
 
     def _required_members(self, primary: SimNode, history: JobHistory, since_us: int) -> list[SimNode]:
-        """Return the members that were known to the broadcast's primaries and able to run it ever since `since_us`."""
+        """Return the members that must have run this broadcast.
+
+        These members have been known to the broadcast's primaries, and able to run the task, ever since `since_us`.
+        """
         primaries = [primary] if history.acceptor is None else [primary, history.acceptor]
         return [
             member
@@ -101,6 +105,6 @@ class BroadcastChecker:
         ]
 
     def _ran_older_child(self, job: JobId, member: SimNode) -> bool:
-        """Return whether the member ran a child of an earlier broadcast with this id, which may still be live."""
+        """Return whether the member ran an earlier broadcast with the same id, whose job may still be unfinished."""
         child = self._histories.jobs.get(child_job_id(job, member.incarnation.node))
         return child is not None and len(child.runs) > 1 and child.revived_us > 0

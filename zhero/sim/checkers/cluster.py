@@ -1,8 +1,8 @@
 """The entry point of the cluster checkers: records job histories and passes each event to the relevant checkers.
 
-A model can predict every step of a single node (see `zhero.sim.model`). In a cluster, jobs move, replicas are made and
-primaries change, so many different executions are correct. These checkers therefore look mainly at the replies that
-callers receive and the runs that executors start.
+A model can predict everything that a single node does (see `zhero.sim.model`). In a cluster, jobs move, replicas are
+made and primaries change, so many different executions are correct. These checkers therefore look mainly at the replies
+that callers receive and at the jobs that executors start.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class ClusterChecker:
         self.fault_history.register(node)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record one step of a node and run all checkers on it.
+        """Record one call into a node's engine and its effects (a step), and run all checkers on that step.
 
         Raises:
             InvariantViolation: A checker failed.
@@ -87,7 +87,7 @@ class ClusterChecker:
         self.precondition_checker.after_step(node, step)
         self.precondition_checker.check_orphans(node, step)
         self.occurrence_checker.after_step(step)
-        # in that step, the node accepts the jobs that it held back
+        # In the "disk_has_room" step, the node accepts the jobs that it had postponed.
         if node in self._full_disks and step.method != "disk_has_room":
             self._check_full_disk(node, step)
         for caller, call in step.calls:
@@ -112,7 +112,7 @@ class ClusterChecker:
                     self.run_checker.on_retried(node, effect.event)
 
     def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
-        """Record and check the start of a run if `report` is None, or else its end.
+        """Record and check that a job has started running (if `report` is None) or has finished running.
 
         Raises:
             InvariantViolation: A checker failed.
@@ -142,7 +142,7 @@ class ClusterChecker:
         self.histories.on_written(node, persists, self._now_us())
 
     def on_blackout(self, live_nodes: list[SimNode]) -> bool:
-        """Record that all processes are about to be killed, and return whether no other fault is active."""
+        """Record that all processes are about to be killed at once. Return whether this is the only active fault."""
         is_clean = self.fault_history.record_blackout(self._now_us())
         if is_clean:
             self.occurrence_checker.on_blackout(live_nodes, self._now_us())
@@ -156,9 +156,9 @@ class ClusterChecker:
         self.fault_history.on_exit(node, self._now_us())
 
     def _count_moves(self, node: SimNode, step: TraceStep) -> None:
-        """Count shard handoffs and chunked takeovers for the coverage report.
+        """Count, for the coverage report, shard handoffs and the takeovers that import a shard in several parts.
 
-        A handoff happens when a node leaves, or when it returns and finds that it is no longer the primary.
+        A handoff happens when a node leaves, or when a node returns and finds that it is no longer the primary.
         """
         for effect in step.effects:
             if isinstance(effect, Send) and any(isinstance(message, HandoffChunk) for message in effect.frame.reliable):

@@ -1,14 +1,14 @@
 """Records which disks lost which data, to decide what must survive a restart of the whole cluster.
 
-If every node has a journal, a death exempts very little, because the data returns with the disk. Only data that is gone
-from the disks may be lost.
+If every node has a journal, the death of a node does not justify losing jobs, because they are still on its disk. Only
+data that is gone from the disks may be lost.
 
-A disk suffers a *total loss* if it is damaged or if no process ever starts from it again. It loses its *tail* if the
-power fails before a sync, or if a sync fails. The tail holds the jobs that were accepted, or moved to the node, during
-the lost period.
+A disk suffers a *total loss* if it is damaged or if no process ever starts from it again. A disk loses only its *tail*,
+the most recent writes, if the power fails before a sync or if a sync fails. The tail holds the jobs that were accepted,
+or moved to the node, during the lost period.
 
-A *blackout* kills all processes at the same time. It is *clean* if no other fault was active: no disk lost data, and
-all jobs were fully replicated. After a clean blackout the cluster must continue as if nothing had happened.
+A *blackout* kills all processes at the same time. A blackout is *clean* if no other fault was active: no disk lost
+data, and all jobs were fully replicated. After a clean blackout the cluster must continue as if nothing had happened.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from .job_history import JobHistory
 
 @dataclass(slots=True)
 class DiskLoss:
-    """A loss of the data written to a disk since `since_us`, in true time. A `since_us` of 0 means a total loss."""
+    """A record that a disk lost the data written since the simulation time `since_us`.
+
+    0 means that it lost all data.
+    """
 
     address: str
     at_us: int
@@ -30,15 +33,15 @@ class DiskLoss:
 
 @dataclass(slots=True)
 class DiskHistory:
-    """The disk losses and blackouts of one simulation.
+    """The record of one simulation's disk data losses and blackouts. A blackout kills all processes at once.
 
     Attributes:
         all_have_journals: Whether every node has a journal.
         losses: Every loss of data from a disk.
-        clean_blackout_victims: The processes that were killed in a clean blackout.
+        clean_blackout_victims: The processes that were killed in a blackout while no other fault was active.
         blackouts_us: The times of all blackouts.
         last_takeover_us: The time of the last takeover of a shard.
-        late_periods: For each address, the start and end of each period in which its journal was behind.
+        late_periods: For each address, the start and end of each period in which its journal lacked accepted jobs.
     """
 
     all_have_journals: bool = False

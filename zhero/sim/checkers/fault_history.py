@@ -1,8 +1,8 @@
-"""Records the faults of a simulation, and decides which of them exempt a repeated run, a wrong reply or a lost job.
+"""Records the faults of a simulation, and decides whether they justify a repeated run, a wrong reply or a lost job.
 
-Only real faults are exemptions: a process that was killed, stalled or declared dead, and a route that was cut. Joins,
-graceful shutdowns, slow task code, broken connections and briefly blocked loops are not. One special case is exempt: a
-node that restarts while the loops of all other nodes are blocked works alone.
+Only real faults justify such an outcome: a process was killed, stalled or declared dead, or a network route was cut.
+Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops justify nothing. There is
+one special case: a node that restarts while the event loops of all other nodes are blocked may work alone.
 
 Losing a job requires more than one fault. A death is *repaired* once the dead node's jobs have all their replicas
 again. If each fault is repaired before the next one, no job may be lost. For each death, this module therefore records
@@ -25,7 +25,7 @@ from ..trace import TraceStep
 from .disk_history import DiskHistory
 
 REPAIR_US = 8_000_000
-"""How long new replicas may remain incomplete after a death is detected or another fault ends."""
+"""The time that the cluster gets to replicate all jobs again, after it detects a death or another fault ends."""
 _DISCOVERY_MAX_US = 3_000_000  # the maximum time that a starting node needs to find its peers
 _LONG_AGO_US = -(1 << 60)
 _NEVER_US = 1 << 60
@@ -33,15 +33,15 @@ _NEVER_US = 1 << 60
 
 @dataclass(slots=True)
 class ObservedExit:
-    """The exit of a process, whether killed or graceful.
+    """A record of a process that was killed or has shut down gracefully.
 
     Attributes:
         known_us: The last time that a peer detected the exit.
-        unrepaired_count: The number of unrepaired deaths at that time, including this one.
-        established_peers_count: The number of peers that had known the process long enough to hold their replicas. A
-            node without seeds, or whose loop was blocked at startup, works alone until peers find it.
+        unrepaired_count: The number of dead nodes, including this one, whose jobs were not yet replicated again.
+        established_peers_count: The number of peers that had known the process long enough to hold replicas of its
+            jobs. A node without seeds, or whose loop was blocked at startup, works alone until peers find it.
         had_other_fault: Whether another fault was active.
-        was_alone: Whether this was the only process, counting those killed at the same time.
+        was_alone: Whether this was the only process. Processes that were killed at the same time are counted.
     """
 
     node: SimNode
@@ -74,7 +74,7 @@ class FaultHistory:
         self.processes.append(node)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record the membership, failover and journal events of a step."""
+        """Record the membership, failover and journal events that a node emitted in this simulation step."""
         for effect in step.effects:
             if not isinstance(effect, Emit):
                 continue
@@ -83,7 +83,8 @@ class FaultHistory:
                 incarnation = event.member.incarnation
                 if isinstance(event, PeerDied):
                     self._declared_dead_at_us[incarnation.node] = step.at_us
-                    # Until the peer learns of this and rejoins.
+                    # The two nodes count as not having met until the peer learns that it was declared dead, and
+                    # rejoins.
                     self._met_at_us.pop((node, incarnation.node, incarnation.boot), None)
                 if incarnation in self._deaths:
                     self._deaths[incarnation].known_us = step.at_us
@@ -142,7 +143,7 @@ class FaultHistory:
         )
 
     def record_blackout(self, at_us: int) -> bool:
-        """Record that all processes are about to be killed, and return whether no other fault is active."""
+        """Record that all processes are about to be killed at once. Return whether this is the only active fault."""
         since_us = at_us - REPAIR_US
         live_nodes = [node for node in self.processes if not node.has_exited]
         clean = (
@@ -165,7 +166,7 @@ class FaultHistory:
         return clean
 
     def only_clean_blackouts(self, since_us: int) -> bool:
-        """Return whether clean blackouts are the only faults since `since_us`."""
+        """Return whether every fault since `since_us` was a simultaneous kill of all nodes of a healthy cluster."""
         disk_history = self.disk_history
         if not disk_history.all_have_journals or disk_history.lost_since(since_us) or self.two_owners_at_us >= since_us:
             return False
@@ -192,18 +193,18 @@ class FaultHistory:
 
     @property
     def two_owners_at_us(self) -> int:
-        """The last time at which more than one owner existed. This is the current time while they still do."""
+        """The last time at which several nodes owned the delayed queue, or the current time if they still do."""
         return self._routes.now_us() if self.owners_count() > 1 else self._two_owners_at_us
 
     def owners_count(self) -> int:
-        """Return the number of live nodes that consider themselves the owner."""
+        """Return the number of live nodes that consider themselves the owner of the delayed queue."""
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
     def knows_primary(self, node: SimNode, job: JobId, since_us: int) -> bool:
-        """Return whether the node has known all primaries of a job since `since_us`.
+        """Return whether the node has known every primary of this job as a member since `since_us`.
 
-        A node does not query peers that it meets after the call. No node knows the primary if it shut down, leaving the
-        job in its journal, before any of the live nodes had met it.
+        This matters because a node sends a query only to the peers that it knew when the call arrived. The result is
+        also False if a primary shut down, with the job in its journal, before any of the live nodes had met it.
         """
         known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
         primaries = [process for process in self.processes if process.engine.shards.find_job(job) is not None]
@@ -221,7 +222,7 @@ class FaultHistory:
         )
 
     def met_at_us(self, node: SimNode, other: SimNode) -> int:
-        """Return the last time that `node` saw `other` join, or the far future if it never did."""
+        """Return the last time that `node` saw `other` join the cluster, or the far future if it never did."""
         return self._met_at_us.get((node, other.incarnation.node, other.incarnation.boot), _NEVER_US)
 
     # --- exemptions ---------------------------------------------------------------------------------------------------
@@ -253,7 +254,7 @@ class FaultHistory:
         return ""
 
     def _found_no_peer(self, node: SimNode) -> bool:
-        """Return whether the node started to work alone because all other loops were stalled while it waited."""
+        """Return whether a starting node had to work alone, because the event loops of all other nodes were stalled."""
         others = [
             process
             for process in self.processes
@@ -271,7 +272,10 @@ class FaultHistory:
         return self.find_fault(self.processes, since_us)
 
     def explains_two_owners(self, since_us: int) -> bool:
-        """Return whether two owners are legitimate: a fault has occurred, or two nodes had not met by `since_us`."""
+        """Return whether it is acceptable that two nodes own the delayed queue.
+
+        It is acceptable if any fault has occurred, or if two of the live nodes had not met by `since_us`.
+        """
         live_nodes = [process for process in self.processes if not process.has_exited]
         met_recently = any(
             self.met_at_us(process, other) >= since_us
@@ -287,7 +291,10 @@ class FaultHistory:
         return bool(self._deaths) or any(process.observed.has_left for process in self.processes)
 
     def only_repaired_deaths(self, node: SimNode, since_us: int) -> bool:
-        """Return whether the only faults since `since_us` are deaths of other nodes, each repaired before the next."""
+        """Return whether the only faults since `since_us` are deaths of other nodes that the cluster must survive.
+
+        The cluster must survive a death if all jobs were fully replicated again after the previous death.
+        """
         live_nodes = [process for process in self.processes if not process.has_exited]
         return (
             node in live_nodes

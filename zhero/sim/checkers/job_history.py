@@ -35,17 +35,17 @@ from ..processes.node import SimNode
 from ..trace import TraceStep
 
 PendingCallKey = tuple[SimNode, Caller]
-"""The node that received a call, and the caller that made it."""
+"""The identity of a call that awaits its reply: the node that received the call, and the caller."""
 
 
 @dataclass(slots=True)
 class ObservedRun:
-    """One run that an executor actually started.
+    """One execution of a job that an executor actually started.
 
     Attributes:
-        primaries: The processes that had the job in one of their shards when the run started.
-        ended_us: The time at which the run ended, or 0 if it has not ended.
-        report: The executor's report of the end of the run.
+        primaries: The processes that had the job in one of their shards when the execution started.
+        ended_us: The time at which the execution ended, or 0 if it has not ended.
+        report: The executor's report of how the execution ended.
     """
 
     run: Run
@@ -72,7 +72,7 @@ class ObservedEnqueue:
 
 @dataclass(slots=True)
 class ObservedFinish:
-    """One event in which a node announced that a job had finished."""
+    """A record that a node emitted the `JobFinished` event for a job."""
 
     event: JobFinished
     node: SimNode
@@ -81,7 +81,10 @@ class ObservedFinish:
 
 @dataclass(slots=True)
 class JobHistory:
-    """Everything observed about one job. Timestamps are in true microseconds, and 0 means never.
+    """Everything that the checkers have observed about one job.
+
+    Timestamps are microseconds since the simulation started, and 0 means never. To *revive* a job means to retry it
+    after it has become a dead letter.
 
     Attributes:
         parent: The broadcast of which this job is a child job.
@@ -91,17 +94,17 @@ class JobHistory:
             refused. A `NOT_ACCEPTED` reply is not definite.
         cancel_requested_us: The time of the first cancel call.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
-        revived_us: The time of the last successful call to retry (revive) the job as a dead letter.
-        revival_requested_us: The last time that a caller requested a revival, or that a primary performed one while
+        revived_us: The time of the last successful call to revive the job.
+        revival_requested_us: The last time that a caller asked to revive the job, or that a primary revived it while
             such a call was pending.
-        pending_revivals: The revival calls that have no reply yet.
+        pending_revivals: The calls to revive the job that have no reply yet.
         revivals_us: The times at which a primary revived the job. After many restarts from journals, two primaries may
             both have had the dead letter.
         moved_count: The number of times that the job moved to another primary.
         replied_us: The last time that a caller received the job's result.
         recorded_us: The last time that the primary's journal stored the job's completion.
         flow: The workflow of which this job is a step.
-        needs: The steps that must succeed before this step.
+        needs: The workflow steps that must succeed before this job may start.
         steps: The steps of this job, if it is a workflow.
     """
 
@@ -139,11 +142,14 @@ class JobHistory:
 
     @property
     def is_finished(self) -> bool:
-        """Whether a node has announced that the job finished, and the job has not been revived since."""
+        """Whether a node has reported the job as finished, and the job has not been retried as a dead letter since."""
         return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
 
     def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
-        """Return whether there is one revival for each of the timestamps that follow the first revival."""
+        """Return whether retries of the job as a dead letter account for these job starts or completions.
+
+        Each timestamp after the first such retry needs a retry of its own.
+        """
         if not self.revivals_us:
             return False
         return sum(at_us >= self.revivals_us[0] for at_us in timestamps_us) <= len(self.revivals_us)
@@ -190,7 +196,7 @@ class JobHistories:
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
     def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
-        """Record the calls, entries, events and replies of a step.
+        """Record the calls, log entries, events and replies of one step of a node.
 
         Returns:
             The caller, call, call time and reply of each call that was answered in the step.
@@ -303,7 +309,7 @@ class JobHistories:
     # --- runs -----------------------------------------------------------------------------------------------------
 
     def get_or_create(self, run: Run, node: SimNode) -> JobHistory | None:
-        """Return the history of a starting run's job, or None if no call or schedule explains the job."""
+        """Return the history of the job that is starting, or None if no enqueue call or schedule created that job."""
         history = self.jobs.get(run.job)
         if history is not None:
             return history
@@ -323,9 +329,9 @@ class JobHistories:
         return history
 
     def _find_broadcast(self, run: Run, node: SimNode) -> JobId | None:
-        """Return the id of the broadcast that a run is a child job of, or None.
+        """Return the id of the broadcast that created this job, or None if no broadcast did.
 
-        A revived child job may run on a different member than the one it was created for.
+        A job that was retried as a dead letter may run on a different member than the one it was created for.
         """
         task, number = run.header.task, run.number
         broadcasts = [history.job for history in reversed(self.broadcasts.get(task, []))]
@@ -362,7 +368,7 @@ class JobHistories:
         return self._backups if requested is None else requested
 
     def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
-        """Record the job completions that a node's journal has stored for its own shards."""
+        """Record which job completions a node has just written to its journal, for the shards that it is primary of."""
         assert node.disk is not None
         for persist in persists:
             for step in persist.ops:
@@ -374,7 +380,7 @@ class JobHistories:
                             self.jobs[job].recorded_us = at_us
 
     def enqueued_jobs(self) -> Iterator[JobHistory]:
-        """Return the jobs that a caller enqueued, which excludes occurrences and child jobs."""
+        """Return the jobs that callers enqueued, and not the jobs that schedules and broadcasts created."""
         return (history for history in self.jobs.values() if history.enqueues)
 
 
@@ -384,5 +390,5 @@ def _step_ids(call: Enqueue) -> list[JobId]:
 
 
 def runs_again(report: RunReport | None) -> bool:
-    """Return whether a report requests another run, by a retry or a snooze."""
+    """Return whether the executor's report asks for the job to run again, because it is retried or snoozed."""
     return report is not None and report.disposition in (Disposition.RETRY, Disposition.SNOOZE)

@@ -1,11 +1,12 @@
 """Checks concurrency limits, strict ordering and rate limits (P3).
 
-Concurrency is measured by what executors actually run. A node that was declared dead or cut off keeps running its jobs
-until it notices, and each side of a partition has its own permits, so those faults are exemptions. A death alone is not
-an exemption: the dead node's runs are over, and the next owner knows what the other nodes run.
+Concurrency is measured by what executors actually run. Two faults justify exceeding a concurrency limit. A node that
+was declared dead or cut off keeps running its jobs until it notices. And each side of a network partition applies the
+limit separately. A death alone justifies nothing: the dead node's jobs have stopped, and the next owner of the delayed
+queue knows what the other nodes run.
 
-Rate limits are checked when the owner of the delayed shard assigns a job. The actual start is too imprecise, because
-the job must first travel to its worker and may wait there.
+Rate limits are checked when the owner of the delayed queue assigns a job. The time of the actual start is too
+imprecise, because the job must first be sent to its worker and may wait there.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ _SLACK = 1.1
 
 @dataclass(slots=True)
 class _LimitUsage:
-    """The usage of one limit, or of one argument value of a per-argument limit.
+    """The current usage of one concurrency or rate limit. A per-argument limit has one instance per argument value.
 
     Attributes:
-        runs: The start time of each active run.
+        runs: The start time of each running job.
         awaiting_retry: The time at which the last attempt ended, for each job that waits for a retry.
         assigned: The time and the job of each recent assignment.
         started: The jobs that have started since their last assignment.
@@ -49,7 +50,10 @@ class _LimitUsage:
 
 
 def _holds_permit(job: JobId, node: SimNode) -> bool:
-    """Whether a run counts against its limits. The one that does not is a thread whose process has to exit."""
+    """Return whether a job that runs on this node counts against its concurrency limits.
+
+    It does not count if the node has exited, or has left the cluster and cannot interrupt the job's thread.
+    """
     return not (node.has_exited or (node.observed.has_left and node.executor.cannot_interrupt(job)))
 
 
@@ -79,10 +83,10 @@ class LimitChecker:
         return found
 
     def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
-        """Check that a starting run has a permit and does not overtake an earlier job.
+        """Check that a starting job stays within its concurrency limits, and keeps the order that they require.
 
         Raises:
-            InvariantViolation: The run exceeds a concurrency limit or breaks strict ordering.
+            InvariantViolation: The job exceeds a concurrency limit or breaks strict ordering.
         """
         for usage in self._get_usages(run.header.task, run.params):
             usage.runs = {key: since for key, since in usage.runs.items() if _holds_permit(*key)}
@@ -101,7 +105,7 @@ class LimitChecker:
             )
             if waiting:
                 self._require_exemption(
-                    usage, f"a job under limit {limit.name} overtook a job that waits for a retry", run.job
+                    usage, f"a job broke the order of limit {limit.name}: an earlier job awaits a retry", run.job
                 )
             self._coverage["limit: all permits taken"] += len(usage.runs) == limit.running
 
@@ -109,7 +113,8 @@ class LimitChecker:
         since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
         fault_history = self._fault_history
         live_nodes = [node for node in fault_history.processes if not node.has_exited]
-        may_be_lost = fault_history.may_be_lost(1, since_us)  # if so, the next owner cannot know which nodes to query
+        # If so, the next owner of the delayed queue cannot know which nodes to query.
+        may_be_lost = fault_history.may_be_lost(1, since_us)
         if not (
             fault_history.find_fault(live_nodes, since_us) or may_be_lost or fault_history.two_owners_at_us >= since_us
         ):
@@ -117,14 +122,14 @@ class LimitChecker:
         self._coverage["exempt: concurrency limit exceeded"] += 1
 
     def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
-        """Release the permits of a finished run."""
+        """Stop counting a job against its concurrency limits, because it has finished running."""
         for usage in self._get_usages(run.header.task, run.params):
             usage.runs.pop((run.job, node), None)
             if usage.limit.in_order and runs_again(report):
                 usage.awaiting_retry[run.job] = at_us
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check the assignments that the owner of the delayed shard made in this step.
+        """Check the jobs that the owner of the delayed queue assigned in this step against their rate limits.
 
         Raises:
             InvariantViolation: The assignments exceed a rate limit.
@@ -162,13 +167,15 @@ class LimitChecker:
                     usage.assigned[0][0]
                 ):
                     raise InvariantViolation(
-                        f"P3: {len(usage.assigned)} starts under limit {limit.name} within {limit.per_ms} ms", job
+                        f"P3: {len(usage.assigned)} jobs started within {limit.per_ms} ms, "
+                        f"which exceeds the rate limit {limit.name}",
+                        job,
                     )
 
     def _are_starts_known(self, since_us: int) -> bool:
-        """Return whether the owner can know of every start since `since_us`.
+        """Return whether the owner of the delayed queue can know of every job that has started since `since_us`.
 
-        In seed 92530013 it could not, because a power cut destroyed the tail of the only journal.
+        In seed 92530013 it could not, because a power cut destroyed the latest writes of the only journal.
         """
         return self._fault_history.two_owners_at_us < since_us and not self._fault_history.disk_history.lost_since(
             since_us

@@ -1,8 +1,8 @@
 """Checks that every accepted job finishes once all faults are healed (P1, P6).
 
-An unfinished job is either still stored on a node, where it must finish, or it is lost. A loss is exempt only if the
-primary and all backups may have died before new replicas were made (see `FaultHistory.may_be_lost`). A job whose task
-no live member can run is allowed to wait forever.
+An unfinished job is either still stored on a node, where it must finish, or it is lost. Losing a job is acceptable only
+if its primary and all its backups may have died before new replicas were made (see `FaultHistory.may_be_lost`). A job
+whose task no live member can run is allowed to wait forever.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class LossChecker:
         self._coverage = coverage
 
     def find_unfinished(self, live_nodes: list[SimNode]) -> JobHistory | JobId | None:
-        """Return a job that can and must still finish, or None if there is none."""
+        """Return an unfinished job that the cluster is still expected to finish, or None if there is no such job."""
         for history in self._unfinished():
             primary = self._find_primary(live_nodes, history.job)
             if primary is None:
@@ -46,7 +46,7 @@ class LossChecker:
         return sum(1 for _ in self._unfinished())
 
     def check(self, live_nodes: list[SimNode]) -> None:
-        """Check that every accepted job has finished or has an exemption.
+        """Check that every accepted job has finished, unless a fault or a removed task explains why it has not.
 
         Raises:
             InvariantViolation: A job is lost or never finishes.
@@ -62,7 +62,7 @@ class LossChecker:
             else:
                 self._coverage["job of a removed task"] += 1
         for job in self._leftover_jobs(live_nodes):
-            raise InvariantViolation("P6: a runnable job is left over and never finishes", job)
+            raise InvariantViolation("P6: a job never finished although a live node can run it", job)
 
     def may_be_lost(self, history: JobHistory) -> bool:
         """Return whether every node or disk that stored the job may be gone."""
@@ -95,7 +95,7 @@ class LossChecker:
                 yield history
 
     def _leftover_jobs(self, live_nodes: list[SimNode]) -> Iterator[JobId]:
-        """Yield the live jobs that a node could run, except occurrences of periodic tasks."""
+        """Yield the unfinished jobs that some node could run. Jobs of periodic tasks are excluded."""
         for node in live_nodes:
             for log in node.engine.shards:
                 for job in list(log.shard.live()):
@@ -104,7 +104,7 @@ class LossChecker:
                         yield job
 
     def _find_primary(self, live_nodes: list[SimNode], job: JobId) -> SimNode | None:
-        """Return the node that is primary for a live job or dead letter, or None."""
+        """Return the node that is the primary of this unfinished job or dead letter, or None."""
         return next((node for node in live_nodes if node.engine.shards.find_job(job) is not None), None)
 
     def _awaits_takeover(self, live_nodes: list[SimNode], job: JobId) -> bool:
@@ -114,7 +114,7 @@ class LossChecker:
         return any(primary not in primaries and job in replica.shard for primary, replica in replicas)
 
     def is_stuck(self, live_nodes: list[SimNode], job: JobId) -> bool:
-        """Return whether the job is still live on its primary although no remaining node can run it."""
+        """Return whether the job still waits on its primary although no remaining node can run it."""
         primary = self._find_primary(live_nodes, job)
         log = None if primary is None else primary.engine.shards.find_job(job)
         if primary is None or log is None or log.shard.state(job) is JobState.DEAD:
@@ -122,9 +122,9 @@ class LossChecker:
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
-        """Return whether the job is still a dead letter because its revival was legitimately lost.
+        """Return whether the job is still a dead letter because a fault has undone a request to retry it.
 
-        That happens if a former primary revived it, or if the primary died before it replicated the revival.
+        This can happen if a former primary handled the request, or if the primary died before replicating the retry.
         """
         log = primary.engine.shards.find_job(history.job)
         dead = log is not None and log.shard.state(history.job) is JobState.DEAD
@@ -135,9 +135,10 @@ class LossChecker:
         return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
-        """Return whether a live node is able to advance the job.
+        """Return whether a live node is able to run the job or otherwise bring it closer to finishing.
 
-        A child job is tied to one member, even after a revival. A broadcast depends on its child jobs.
+        A broadcast's child job can run on only one member, even if it is retried as a dead letter. The broadcast itself
+        depends on its child jobs.
         """
         log = primary.engine.shards.find_job(job)
         info = None if log is None else log.shard.info(job)
@@ -156,7 +157,10 @@ class LossChecker:
 
 
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
-    """Return whether the job is a dormant step of a workflow that has failed or that has another active job."""
+    """Return whether the job is a workflow step that has a valid reason to be inactive.
+
+    The step is waiting or complete, and its workflow has either failed or has another active job.
+    """
     record = shard.peek_record(job)
     if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):
         return False

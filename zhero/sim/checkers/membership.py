@@ -3,13 +3,13 @@
 These invariants are checked after every step:
 
 - A node that learns that it is suspected announces that it is alive.
-- A node does not declare a peer dead while it receives the peer's heartbeats, and never declares a live process refused
-  or replaced.
+- A node does not declare a peer dead while it receives the peer's heartbeats. It never declares a live process dead
+  because of a refused connection or a newer process with the same id.
 - A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the route to it.
 - A node's gossip about an incarnation never regresses: the counter does not decrease, and "dead" and "left" are final.
 - A sequence number always carries the same message, and a request to another member gets one reply.
-- A node does not return to an owner of an earlier term while the later owner is a member, unless the former announces a
-  takeover.
+- While the owner of the delayed queue is a member, a node does not switch back to an owner of an earlier term, unless
+  that earlier owner announces a takeover.
 
 `find_disagreement` and `MembershipChecker.find_unused_capacity` detect states that must disappear once all faults are
 healed.
@@ -54,7 +54,7 @@ from ..trace import InvariantViolation, TraceStep, format_value
 _HEALTH_MAX = 8
 """The maximum factor by which a node extends its timeouts when it suspects that it is unhealthy itself."""
 _BROKEN_CONNECTIONS_MIN_COUNT = 2
-"""The number of broken connections between two addresses that explains missing heartbeats."""
+"""The minimum number of broken connections between two nodes that counts as a reason for missing heartbeats."""
 _CHECK_EVERY = 200
 _ProcessKey = tuple[NodeId, int]
 _DEPARTED = (MemberState.DEAD, MemberState.LEFT)
@@ -67,11 +67,11 @@ class _MemberObservations:
     Attributes:
         known: The incarnations to which the process has a connection.
         heartbeat_at_us: The arrival time of the last heartbeat from each incarnation.
-        sent_gossip: The last update sent, keyed by recipient and subject.
-        incarnations: The latest incarnation reported as live, keyed by recipient and node id.
-        owner: The owner of the delayed shard and its term, as this process believes.
+        sent_gossip: The last membership update that was sent, by recipient and by the member that it describes.
+        incarnations: The latest incarnation that was reported as live, by recipient and node id.
+        owner: The owner of the delayed queue and its term, as this process believes.
         incarnation: The process's own incarnation.
-        count: The highest refutation counter that the process has sent for its own incarnation.
+        count: The highest counter that the process has sent to refute suspicions about its own incarnation.
     """
 
     known: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
@@ -90,13 +90,13 @@ class _MemberObservations:
 
 @dataclass(slots=True)
 class _MessageStream:
-    """All sequenced messages from one incarnation to another, in order."""
+    """All messages that one incarnation has sent reliably to another, in the order of their sequence numbers."""
 
     messages: list[Message] = field(default_factory=list[Message])
 
 
 class MembershipChecker:
-    """A checker that verifies each node's beliefs about its peers, and the message streams between them."""
+    """A checker that verifies what each node believes about its peers, and the reliable messages between nodes."""
 
     def __init__(self, scenario: Scenario, network: SimNetwork, coverage: Counter[str]) -> None:
         self.processes: list[SimNode] = []
@@ -120,10 +120,10 @@ class MembershipChecker:
         self._views[node] = _MemberObservations()
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check the membership events and messages of one step.
+        """Check the membership events and messages that a node produced in one simulation step.
 
         Raises:
-            InvariantViolation: The node holds an unjustified belief, or sends an inconsistent message.
+            InvariantViolation: The node believes something without a reason, or sends an inconsistent message.
         """
         view = self._views[node]
         if view.incarnation != node.incarnation:
@@ -151,7 +151,7 @@ class MembershipChecker:
             self._check_bounds(node, step)
 
     def _on_frame_received(self, node: SimNode, view: _MemberObservations, step: TraceStep) -> None:
-        """Check that a node immediately refutes a suspicion about itself that it receives from a member."""
+        """Check that a node immediately announces that it is alive when a member reports it as suspected."""
         frame: Frame = step.argument
         if frame.to is not None and frame.to.node != node.incarnation.node:
             self._coverage["stale frame"] += 1
@@ -202,7 +202,8 @@ class MembershipChecker:
         elif isinstance(event, PeerMisbehaved):
             if any(process.incarnation == event.peer for process in self.processes):
                 raise InvariantViolation(
-                    f"{node.address} reports misbehavior by a genuine member: {event.detail}", format_value(event.peer)
+                    f"{node.address} reports misbehavior by a member that follows the protocol: {event.detail}",
+                    format_value(event.peer),
                 )
         elif isinstance(event, OwnerChanged):
             self._on_owner(node, view, step, event)
@@ -236,7 +237,8 @@ class MembershipChecker:
             duration_ms = self._suspicion_window_ms() + self._death_window_ms(len(self.processes))
             if not self._is_explained(node, subject, step.at_us - duration_ms * 1000):
                 raise InvariantViolation(
-                    f"{node.address} declared {subject.address} dead without any fault", format_value(incarnation)
+                    f"{node.address} declared {subject.address} dead, but no fault was injected",
+                    format_value(incarnation),
                 )
 
     def _on_suspicion(self, node: SimNode, step: TraceStep, event: PeerSuspected) -> None:
@@ -246,7 +248,8 @@ class MembershipChecker:
             return
         if not self._is_explained(node, subject, step.at_us - self._suspicion_window_ms() * 1000):
             raise InvariantViolation(
-                f"{node.address} suspects {subject.address} without any fault", format_value(subject.incarnation)
+                f"{node.address} suspects {subject.address} to be dead, but no fault was injected",
+                format_value(subject.incarnation),
             )
 
     def _on_owner(self, node: SimNode, view: _MemberObservations, step: TraceStep, event: OwnerChanged) -> None:
@@ -259,12 +262,13 @@ class MembershipChecker:
         believed = {item.member.incarnation for item in node.engine.members(step.now_ms) if item.state not in _DEPARTED}
         if before[0] in believed and before not in taken_over:
             reason = (
-                f"{node.address} switched from the owner of term {before[1]} back to the owner of term {event.epoch}"
+                f"{node.address} went back to an earlier owner of the delayed queue: "
+                f"from term {before[1]} to term {event.epoch}"
             )
             raise InvariantViolation(f"P6: {reason}", format_value(event.owner.incarnation))
 
     def _suspicion_window_ms(self) -> int:
-        """Return how long after its end a fault can still cause a suspicion."""
+        """Return how long after a fault has ended a node may still suspect a peer because of that fault."""
         silence_ms = self._profile.silence_ms * heartbeat_scale(len(self.processes))
         return _HEALTH_MAX * (silence_ms + 2 * self._profile.ping_ms)
 
@@ -300,7 +304,7 @@ class MembershipChecker:
             )
 
     def find_unused_capacity(self, live_nodes: Iterable[SimNode], *, idle: bool = False) -> str:
-        """Describe a member that has slots but advertises no capacity to a peer, or return an empty string.
+        """Describe a member that has worker slots but has reported to a peer that it can take no jobs, or return "".
 
         Args:
             idle: Consider only members that have a free slot now.
@@ -318,7 +322,7 @@ class MembershipChecker:
                 None,
             )
             if window == 0 and node.observed.capacity and not (idle and node.executor.is_full):
-                return f"{node.address} has slots but advertises no capacity to {primary.address}"
+                return f"{node.address} has worker slots but advertises no capacity to {primary.address}"
         return ""
 
     # --- outgoing messages --------------------------------------------------------------------------------------------
@@ -346,19 +350,19 @@ class MembershipChecker:
         view.sent_gossip[to, incarnation] = gossip
         if before is not None and gossip.refute_count < before.refute_count:
             raise InvariantViolation(
-                f"a gossip counter decreased: {format_value(before)}, then {format_value(gossip)}",
+                f"a member's counter decreased in gossip: {format_value(before)}, then {format_value(gossip)}",
                 format_value(incarnation),
             )
         if gossip.state in _DEPARTED:
             return
         if before is not None and before.state in _DEPARTED:
             raise InvariantViolation(
-                f"a departed incarnation is reported as live: {format_value(before)}, then {format_value(gossip)}",
+                f"gossip reports a departed member as live: {format_value(before)}, then {format_value(gossip)}",
                 format_value(incarnation),
             )
         if latest is not None and incarnation < latest and incarnation.node not in self._duplicated_ids:
             raise InvariantViolation(
-                f"an earlier incarnation is reported as live: {format_value(gossip)} after {format_value(latest)}",
+                f"gossip reports an old incarnation as live: {format_value(gossip)} after {format_value(latest)}",
                 format_value(incarnation),
             )
         view.incarnations[to, incarnation.node] = incarnation
@@ -368,7 +372,7 @@ class MembershipChecker:
         start = frame.first_sequence - 1
         if not 0 <= start <= len(stream.messages):
             raise InvariantViolation(
-                f"sequence number {frame.first_sequence} was sent after {len(stream.messages)}",
+                f"sequence numbers have a gap: {frame.first_sequence} was sent after {len(stream.messages)}",
                 format_value(frame.sender),
             )
         known = stream.messages[start : start + len(frame.reliable)]
@@ -391,13 +395,16 @@ class MembershipChecker:
         pending = self._pending_requests.get((_process_key(to), _process_key(sender)), {})
         if message.ref not in pending:
             raise InvariantViolation(
-                f"reply to request {message.ref}, which is unknown or already answered", format_value(sender)
+                f"a node replied to request {message.ref}, which is unknown or already answered", format_value(sender)
             )
         del pending[message.ref]
 
 
 def _process_key(incarnation: Incarnation) -> _ProcessKey:
-    """Return a key for the process behind an incarnation. A restarted process reuses request numbers."""
+    """Return a key that identifies the process of an incarnation, and stays the same when that process rejoins.
+
+    The key changes on a restart, because a restarted process reuses request numbers.
+    """
     return incarnation.node, incarnation.boot
 
 
@@ -413,28 +420,28 @@ _COUNTED: tuple[tuple[type[object], str], ...] = (
 
 
 def find_disagreement(nodes: Iterable[SimNode]) -> str:
-    """Describe the first point on which the live nodes disagree, or return an empty string."""
+    """Describe the first disagreement among the live nodes about the cluster's members, or return ""."""
     live_nodes = list(nodes)
     if not live_nodes:
         return ""  # all have left
     owners = [node for node in live_nodes if node.engine.shards.delayed is not None]
     if len(owners) != 1:
-        return f"there are {len(owners)} owners: {', '.join(node.address for node in owners)}"
+        return f"the delayed queue has {len(owners)} owners: {', '.join(node.address for node in owners)}"
     truth = {node.incarnation: node.address for node in live_nodes}
     numbers: dict[Incarnation, int] = {}
     tasks: dict[Incarnation, list[str]] = {}
     for node in live_nodes:
         if not node.engine.has_joined:
-            return f"{node.address} has not joined"
+            return f"{node.address} has not joined the cluster"
         if node.observed.is_unconfirmed:
             return f"{node.address} has not confirmed that it is still a member"
         believed = {status.member.incarnation: status for status in node.engine.members(node.clock.now_ms())}
         for incarnation, address in truth.items():
             if incarnation not in believed:
-                return f"{node.address} does not know {address} {format_value(incarnation)}"
+                return f"{node.address} does not know the member {address} {format_value(incarnation)}"
         for incarnation, status in believed.items():
             if status.owner is not (incarnation == owners[0].incarnation):
-                return f"{node.address} is wrong about {status.member.name}: owner={status.owner}"
+                return f"{node.address} is wrong about whether {status.member.name} owns the delayed queue"
             if incarnation not in truth:
                 return f"{node.address} still lists {status.member.name} {format_value(incarnation)}, which has exited"
             if status.state is not MemberState.ALIVE:

@@ -1,9 +1,9 @@
 """Checks the preconditions that a primary must wait for before it accepts or starts a job.
 
-A primary must not accept or start a job that has no replica (P1), and must not start a job while its own membership is
-unconfirmed (P2). Breaking these rules rarely causes visible harm: a job is lost only if the primary dies at that
-moment, and runs twice only if peers have declared the primary dead. This checker therefore flags the action itself, and
-does not wait for its consequences.
+A primary must not accept or start a job that has no replica (P1). After a long stall, it must not start a job until its
+peers have confirmed that it is still a member (P2). Breaking these rules rarely causes visible harm: a job is lost only
+if the primary dies at that moment, and runs twice only if peers have declared the primary dead. This checker therefore
+reports the action itself, and does not wait for its consequences.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class PreconditionChecker:
         self._fault_window_us = fault_window_us(scenario)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a node starts no job from its own shards while its membership is unconfirmed.
+        """Check that a node starts none of its own jobs while it is unsure whether its peers have declared it dead.
 
         Raises:
             InvariantViolation: The node started such a job.
@@ -46,11 +46,11 @@ class PreconditionChecker:
                 primary = node.engine.shards.find_job(run.job)
                 if primary is not None and not primary.is_frozen:
                     raise InvariantViolation(
-                        f"P2: {node.address} started a job while its membership was unconfirmed", run.job
+                        f"P2: {node.address} started a job before peers confirmed its membership", run.job
                     )
 
     def check_orphans(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a primary does not abandon a run on a worker that has merely rejoined.
+        """Check that a primary does not treat a running job as lost only because its worker has rejoined the cluster.
 
         Raises:
             InvariantViolation: The worker continues as a new incarnation, and this primary never declared it dead.
@@ -65,7 +65,7 @@ class PreconditionChecker:
         for history in filter(None, map(self._histories.jobs.get, killed)):
             if history.runs and all(run_record.node.incarnation in joined for run_record in history.runs):
                 raise InvariantViolation(
-                    f"P2: {node.address} abandoned a run on a worker that is still a member", history.job
+                    f"P2: {node.address} abandoned a running job, but its worker is still a member", history.job
                 )
 
     def on_run_start(self, history: JobHistory, run: Run, primaries: list[SimNode], at_us: int) -> None:
@@ -90,7 +90,7 @@ class PreconditionChecker:
             raise InvariantViolation(f"P1: {node.address} accepted a job before it was replicated", history.job)
 
     def _lacks_replica(self, history: JobHistory, primary: SimNode, at_us: int) -> bool:
-        """Return whether a job that has never run exists only on its primary, with no exemption."""
+        """Return whether a job that has never run exists only on its primary, although a backup was available."""
         if history.runs or history.parent or not self._histories.backups(history):
             return False
         live_nodes = [process for process in self._fault_history.processes if not process.has_exited]

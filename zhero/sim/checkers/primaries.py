@@ -32,10 +32,10 @@ class PrimaryChecker:
         self._since_us: dict[tuple[str, ...], int] = {}
 
     def check(self, processes: Iterable[SimNode], now_us: int) -> None:
-        """Inspect all nodes, unless the last inspection was less than `CHECK_INTERVAL_US` ago.
+        """Look for deadlocked primaries and for jobs with two primaries, at most once per `CHECK_INTERVAL_US`.
 
         Raises:
-            InvariantViolation: A wait cycle or a duplicate primary has lasted too long.
+            InvariantViolation: One of these two states has lasted too long.
         """
         if now_us < self._next_check_us:
             return

@@ -1,9 +1,9 @@
 """Enables majority mode (`partition="majority"`) for some seeds, and checks that a minority starts no jobs.
 
-Only seeds from `MAJORITY_FIRST_SEED` upward can draw this mode. They use a separate generator, so lower seeds are not
-altered.
+Only seeds from `MAJORITY_FIRST_SEED` upward can use this mode. The choice is made with a separate random generator, so
+that it does not change the simulations of lower seeds.
 
-Whenever a run starts, its node must have had two-way contact with `quorum` processes, including itself, within the
+Whenever a job starts, its node must have had two-way contact with `quorum` processes, including itself, within the
 duration of a quorum lease. The checker derives this from the routes that were cut, and does not trust the engine.
 """
 
@@ -25,11 +25,11 @@ from ..workload import SimOptions
 MAJORITY_FIRST_SEED = 100_000
 _MAJORITY_PROBABILITY = 0.25
 _SLACK_US = 400_000
-"""Extra time that allows for clock drift and for the delay between submitting a run and its start."""
+"""Extra time that allows for clock drift, and for the delay before the executor starts a submitted job."""
 
 
 def draw_majority_mode(seed: int, options: SimOptions, scenario: Scenario) -> tuple[SimOptions, Scenario]:
-    """Return the options and the scenario, switched to majority mode if this seed draws it.
+    """Return the options and the scenario, modified to use `partition="majority"` if the seed selects that mode.
 
     In majority mode every exited process is restarted, because the cluster might otherwise never have a majority again.
     """
@@ -52,7 +52,7 @@ class QuorumChecker:
         self._lease_us = 1000 * (profile.silence_ms + 2 * profile.ping_ms) + _SLACK_US
 
     def on_run_start(self, run: Run, node: SimNode, processes: Iterable[SimNode], at_us: int) -> None:
-        """Check that the node that starts a run could recently reach a quorum.
+        """Check that the node that starts a job could recently reach a quorum.
 
         Raises:
             InvariantViolation: The node was cut off from too many other nodes.
@@ -69,13 +69,13 @@ class QuorumChecker:
         ]
         if len(reachable) < self._quorum:
             raise InvariantViolation(
-                f"a run started on {node.address}, which reaches {len(reachable)} nodes; the quorum is {self._quorum}",
+                f"a job started on {node.address}, which reaches {len(reachable)} nodes; the quorum is {self._quorum}",
                 run.job,
             )
         if len(reachable) < len(addresses):
             self._coverage["run on the larger side"] += 1
 
     def _was_connected(self, first: str, second: str, at_us: int) -> bool:
-        """Return whether a round trip between two addresses was possible within the last lease duration."""
+        """Return whether two addresses could exchange messages recently enough for a quorum lease to be valid."""
         cuts = self._routes.cuts
         return all(at_us - cuts.get(route, at_us) <= self._lease_us for route in ((first, second), (second, first)))

@@ -45,11 +45,11 @@ from .losses import LossChecker
 _SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryDeadLetter, DiscardDeadLetter)
 _FAULT_WINDOW_US = 12_000_000
 _POISON_COUNT = 3
-"""The number of process deaths during a job's runs after which the cluster stops retrying the job."""
+"""The number of times that a process may die while running a job, before the cluster stops retrying that job."""
 
 
 class ReplyChecker:
-    """A checker that verifies that replies to callers are true and complete (P7)."""
+    """A checker that verifies that the replies to callers are correct and complete (P7)."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class ReplyChecker:
         self._exited_members: dict[PendingCallKey, set[str]] = {}
 
     def on_call(self, node: SimNode, caller: Caller, call: Call | AbandonRequest) -> None:
-        """Record which listed members have already exited when a cluster-wide query arrives."""
+        """When a node receives a query about the whole cluster, record which of its members have already exited."""
         if not isinstance(call, CLUSTER_QUERIES):
             return
         known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
@@ -81,10 +81,10 @@ class ReplyChecker:
         self._exited_members[node, caller] = exited & self._exited_members.get((node, caller), exited)
 
     def on_answer(self, node: SimNode, caller: Caller, call: Call, since_us: int, answer: Answer) -> None:
-        """Check one reply.
+        """Check that a node's reply to a call agrees with what really happened.
 
         Raises:
-            InvariantViolation: The reply is false or incomplete.
+            InvariantViolation: The reply is wrong or incomplete.
         """
         if isinstance(call, CLUSTER_QUERIES):
             self._coverage["cluster-wide query answered"] += 1
@@ -116,7 +116,7 @@ class ReplyChecker:
             return
         self._coverage["not accepted"] += 1
         if self._scenario.calm and not self._scenario.faults:
-            raise InvariantViolation("P7: a job was not accepted in time, without any fault", call.jobs[0][0])
+            raise InvariantViolation("P7: a job was not accepted in time, but no fault was injected", call.jobs[0][0])
 
     def _check_unknown(self, node: SimNode, job: JobId, detail: str, since_us: int) -> None:
         history = self._histories.jobs.get(job)
@@ -136,9 +136,9 @@ class ReplyChecker:
             raise InvariantViolation(f"P7: {node.address} reported an accepted, unfinished job as unknown", job)
 
     def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
-        """Return a message and a job id for a local call that should have a reply by now, or None.
+        """Find an in-process call that should have been answered by now. Return an error message and a job id, or None.
 
-        A caller may keep waiting for a job that has not finished.
+        A call that waits for an unfinished job is allowed to stay unanswered.
         """
         for (node, caller), (call, since_us) in self._histories.pending_calls.items():
             if node not in live_nodes or not isinstance(caller, int) or caller in node.abandoned_calls:
@@ -178,7 +178,7 @@ class ReplyChecker:
                 self._check_outcome(child_history, child.outcome)
             elif child.outcome.status in (Status.SUCCEEDED, Status.FAILED, Status.TIMED_OUT, Status.CRASHED):
                 raise InvariantViolation(
-                    f"P7: {format_value(child)} was reported, but that child job never ran", answer.job
+                    f"P7: a broadcast reported {format_value(child)}, but that member never ran the job", answer.job
                 )
 
     def _check_outcome(self, history: JobHistory, outcome: Outcome) -> None:
@@ -204,14 +204,14 @@ class ReplyChecker:
             is_valid = is_valid or (status is not Status.SUCCEEDED and self._is_poison(history))
         if not is_valid:
             raise InvariantViolation(
-                f"P7: {format_value(outcome)} was reported, but no run had that outcome", history.job
+                f"P7: a caller received {format_value(outcome)}, but no run had that outcome", history.job
             )
 
     def _is_poison(self, history: JobHistory) -> bool:
         """Return whether the cluster may have stopped retrying the job because processes died while running it.
 
-        After a restart, a node cannot know whether an assigned job had started. Every exited process may therefore
-        count, even one that died between the assignment and the start.
+        After a restart, a node cannot know whether an assigned job had started. So every process that has exited may
+        count as such a death, even if it died after the assignment but before the job started.
         """
         since_us = history.enqueues[0].at_us if history.enqueues else history.runs[0].at_us if history.runs else 0
         exited = [

@@ -1,15 +1,15 @@
-"""Checks every run at the moment that it starts: whether it may run, when, and how often (P2, P3).
+"""Checks every job at the moment that it starts: whether it may run, when, and how often (P2, P3).
 
 - A job never runs if it was not enqueued, was refused, or was confirmed as cancelled.
 - A job runs with the task and arguments that were enqueued, and not before its due time. The primary measures a delay
   on its own clock, so the delay may be short by the clock drift, and by more if the job moves to another primary.
-- A job starts once, and again only after a retry, a snooze or a revival. Any other start needs an exemption: its worker
-  or one of its primaries was recently killed, stalled, cut off or declared dead. Without an exemption, the fencing
-  token (epoch, attempt) also increases with each run.
-- An at-most-once job has only three exemptions: a disk lost data, a primary restarted from its journal without reaching
-  its peers, or an operator retried the job while it was in doubt.
+- A job starts once, and again only if it is retried, snoozed or retried as a dead letter. Any other start must be
+  explained by a fault: the job's worker or one of its primaries was recently killed, stalled, cut off or declared dead.
+  Without such a fault, the fencing token (epoch, attempt) also increases with each run.
+- An at-most-once job may run again in only three cases: a disk lost data, a primary restarted from its journal without
+  reaching its peers, or an operator retried the job while it was unknown whether the job had run.
 - A caller-chosen id, or the id of an at-most-once job, may be reused once it has expired or been evicted.
-- A job finishes once, with the same exemptions as for starts.
+- A job finishes once. The faults that explain a second start also explain a second completion.
 - A retry is caused by the report of the current attempt, never by an older report.
 """
 
@@ -27,13 +27,13 @@ from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, ObservedEnqueue, runs_again
 
 TAKEOVER_MAX_US = 8_000_000
-"""The maximum duration of a takeover."""
+"""The maximum time that a backup takes to take over the shard of a dead primary."""
 _MILLION = 1_000_000
 _ROUNDING_US = 2_000
 
 
 def fault_window_us(scenario: Scenario) -> int:
-    """Return how long a fault can continue to affect runs: the time to detect it plus the time for a takeover."""
+    """Return how long a fault can still affect jobs: the time to detect the fault plus the time for a failover."""
     profile = PROFILES[scenario.profile]
     return TAKEOVER_MAX_US + 1000 * (profile.silence_ms + profile.ping_ms)
 
@@ -59,10 +59,10 @@ class RunChecker:
     def on_run_start(
         self, history: JobHistory | None, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
     ) -> None:
-        """Check a starting run. Call this before the run is recorded in the job's history.
+        """Check that a job is allowed to start now. Call this before the start is recorded in the job's history.
 
         Raises:
-            InvariantViolation: The run must not start, or differs from what was enqueued.
+            InvariantViolation: The job must not start, or differs from what was enqueued.
         """
         if history is None:
             raise InvariantViolation("P3: a job started that was never enqueued", run.job)
@@ -70,30 +70,30 @@ class RunChecker:
         if any(not self._histories.jobs[step].has_succeeded for step in history.needs):
             raise InvariantViolation("P3: a workflow step started before its dependencies succeeded", run.job)
         if history.enqueues and not history.pending_count and not history.accepted_us:
-            raise InvariantViolation("P3: a refused job started", run.job)
+            raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
         reason = self._find_objection(history, run, node, at_us)
         if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
             self._coverage["job repeated after its id expired"] += 1
         elif reason:
             if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
-                raise InvariantViolation(f"{reason} on {node.address}, but it may run at most once", run.job)
+                raise InvariantViolation(f"{reason} on {node.address}, but the job may run at most once", run.job)
             exemption = self.find_exemption(history, [node, *primaries])
             if not exemption:
                 raise InvariantViolation(f"{reason} on {node.address}, without any fault", run.job)
             if reason.startswith("P2") and self._last_worker_is_healthy(history):
                 raise InvariantViolation(
-                    f"{reason} on {node.address}, although its previous worker is healthy", run.job
+                    f"{reason} on {node.address}, although the job's previous worker is healthy", run.job
                 )
             if reason.startswith("P2") and self._is_recorded(history):
                 raise InvariantViolation(
-                    f"{reason} on {node.address}, although a journal had recorded its completion", run.job
+                    f"{reason} on {node.address}, although a journal had recorded the job's completion", run.job
                 )
             self._coverage[f"exempt: {reason.partition(',')[0]}"] += 1
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
 
     def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode]) -> bool:
-        """Return whether a second run of an at-most-once job has an exemption."""
+        """Return whether a fault or an operator's retry explains why an at-most-once job runs a second time."""
         last = history.runs[-1]
         since_us = history.accepted_us or history.runs[0].at_us
         if history.revival_requested_us > 0 or self._fault_history.disk_history.lost_since(since_us):
@@ -115,13 +115,16 @@ class RunChecker:
         )
 
     def _last_worker_is_healthy(self, history: JobHistory) -> bool:
-        """Return whether the job's last worker is alive, and the only faults since were isolated deaths of others."""
+        """Return whether the job's last worker is alive, and all later faults were isolated deaths of other nodes."""
         last = history.runs[-1]
         since_us = min(history.accepted_us or last.at_us, last.at_us) - self._fault_window_us
         return not last.node.observed.has_left and self._fault_history.only_repaired_deaths(last.node, since_us)
 
     def _is_recorded(self, history: JobHistory) -> bool:
-        """Return whether a journal stored the job's completion, and the only faults since were clean blackouts."""
+        """Return whether a journal stored the job's completion, and no later fault can have lost that record.
+
+        The only later faults may be simultaneous kills of all nodes of a healthy cluster.
+        """
         last, fault_history = history.runs[-1], self._fault_history
         if not last.ended_us or runs_again(last.report):
             return False
@@ -136,10 +139,10 @@ class RunChecker:
         return False
 
     def on_job_finished(self, history: JobHistory) -> None:
-        """Check that a job that was just announced as finished had not finished before.
+        """Check that a job which a node has just reported as finished had not finished before.
 
         Raises:
-            InvariantViolation: The job finished twice without an exemption.
+            InvariantViolation: The job finished twice, and no fault explains this.
         """
         if len(history.finishes) < 2:
             return
@@ -158,10 +161,10 @@ class RunChecker:
             raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
 
     def on_retried(self, node: SimNode, event: JobRetried) -> None:
-        """Check that the failure in a retry event matches the report of that attempt.
+        """Check that the error in a `JobRetried` event is the error that the executor reported for that attempt.
 
         Raises:
-            InvariantViolation: No run with that attempt number ended with that failure.
+            InvariantViolation: No run with that attempt number ended with that error.
         """
         if any(
             (event.job, event.attempt) in process.executor.never_started for process in self._fault_history.processes
@@ -178,7 +181,7 @@ class RunChecker:
         if runs and all(
             run_record.report is None or run_record.report.outcome.failure != event.failure for run_record in runs
         ):
-            message = f"P2: {node.address} applied the report of another run to attempt {event.attempt}"
+            message = f"P2: {node.address} retried attempt {event.attempt} of a job with the error of another attempt"
             raise InvariantViolation(message, event.job)
 
     def find_exemption(self, history: JobHistory, others: list[SimNode], min_us: int = 1 << 60) -> str:
@@ -202,12 +205,12 @@ class RunChecker:
             is_late = last.ended_us >= reported_until_us or history.job in last.node.executor.unreported
             cut_short = not last.ended_us or (observed.has_left and is_late)
             if cut_short and (last.node.has_exited or observed.has_left):
-                return f"{last.node.address} exited during the run"
+                return f"{last.node.address} exited while it was running the job"
         if history.parent in self._histories.jobs:
             involved.update(dict.fromkeys(self._histories.jobs[history.parent].enqueue_nodes))
         since_us = min(since_us, min_us) - self._fault_window_us
         if self._fault_history.two_owners_at_us >= since_us and self._fault_history.explains_two_owners(since_us):
-            return "there were two owners"
+            return "the delayed queue had two owners"
         return self._fault_history.find_fault(involved, since_us)
 
     # --- content of a run ---------------------------------------------------------------------------------------------
@@ -223,15 +226,16 @@ class RunChecker:
         enqueues = self._get_enqueues(history)
         if enqueues and all(run.params != enqueue.params for enqueue in enqueues):
             raise InvariantViolation(
-                f"P3: arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}", run.job
+                f"P3: a job's arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}",
+                run.job,
             )
         if enqueues and all(header.carried != enqueue.call.carried for enqueue in enqueues):
             raise InvariantViolation(
-                f"P3: headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
+                f"P3: a job's headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
             )
         if enqueues and all(enqueue.call.priority not in (None, header.priority) for enqueue in enqueues):
             raise InvariantViolation(
-                f"P3: priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
+                f"P3: a job's priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
             )
         has_earlier_attempts = run.attempt > 1 and not history.runs and history.accepted_us > 0
         if (
@@ -239,19 +243,23 @@ class RunChecker:
             and not self._fault_history.find_any_fault(history.accepted_us - self._fault_window_us)
             and not self._fault_history.has_any_exit
         ):
-            raise InvariantViolation(f"P2: the first run is attempt {run.attempt}, without any fault", run.job)
+            raise InvariantViolation(
+                f"P2: a job first ran as attempt {run.attempt}, but no fault was injected", run.job
+            )
         if run.attempt < 1 or run.tries < 1 or run.tries > run.attempt:
-            raise InvariantViolation(f"P3: inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job)
+            raise InvariantViolation(
+                f"P3: a job has inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job
+            )
 
     def _get_enqueues(self, history: JobHistory) -> list[ObservedEnqueue]:
-        """Return the enqueue calls of a job or, for a child job, those of its broadcast."""
+        """Return the enqueue calls for a job. If a broadcast created the job, return the calls for that broadcast."""
         parent = self._histories.jobs.get(history.parent)
         return history.enqueues or (parent.enqueues if parent is not None else [])
 
     # --- permission to start ------------------------------------------------------------------------------------------
 
     def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
-        """Return the rule that this start breaks unless it has an exemption, or an empty string."""
+        """Describe the rule that starting this job would break, or return "". A fault may still justify the start."""
         early_us = self._early_us(history, at_us)
         if early_us > 0:
             raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
@@ -294,9 +302,10 @@ class RunChecker:
         return True
 
     def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
-        """Return whether the cluster may have forgotten a deduplicated id, by expiry or eviction.
+        """Return whether the cluster may have forgotten that a job with this id has finished.
 
-        A returning primary can then bring the job back.
+        The cluster remembers such ids for deduplication until they expire or are evicted. After that, a primary that
+        returns to the cluster can run the job again.
         """
         once = any(run_record.run.header.once for run_record in history.runs)
         if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
@@ -309,7 +318,10 @@ class RunChecker:
         )
 
     def _early_us(self, history: JobHistory, at_us: int) -> int:
-        """Return how early a start at `at_us` is, allowing for clock drift. A result of 0 or less means on time."""
+        """Return how many microseconds too early the job starts at `at_us`, allowing for clock drift.
+
+        A result of 0 or less means that the job is not early.
+        """
         enqueues = self._get_enqueues(history)
         early_us = min(
             (enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms) - at_us for enqueue in enqueues), default=0
@@ -319,11 +331,11 @@ class RunChecker:
         return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION
 
     def _min_duration_us(self, duration_ms: int) -> int:
-        """Return the shortest true time that any node's clock can measure as `duration_ms`."""
+        """Return the shortest simulation time that a fast node clock can measure as `duration_ms`."""
         return max(0, duration_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDING_US)
 
     def _was_enqueued_again(self, history: JobHistory, since_us: int) -> bool:
-        """Return whether the id may denote a second job, enqueued after the first one may have been forgotten."""
+        """Return whether a caller may have created a second job with this id after the first job was forgotten."""
         enqueues = self._get_enqueues(history)
         if len(enqueues) < 2:
             return False

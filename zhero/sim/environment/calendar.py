@@ -3,8 +3,8 @@
 A simulated cron expression is a number of milliseconds. It fires at the multiples of that number, except for every
 seventh multiple, because real calendars are irregular too.
 
-Wall clocks differ by a few hundredths of a second, like clocks that are synchronized over a network. The engine clocks,
-in contrast, are off by up to an hour and drift further.
+The wall clocks of the nodes differ by a few hundredths of a second, like clocks that are synchronized over a network.
+In contrast, the clocks that the engines use are wrong by up to an hour, and they drift.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from __future__ import annotations
 from ...core.schema.values import TaskSpec
 
 SKEW_MAX_MS = 30
-"""The maximum error of a wall clock."""
+"""The maximum error of a simulated node's wall clock."""
 WALL_CLOCK_STEP_MS = 3
-"""The smallest change of the wall clock offset that is reported to an engine."""
+"""The smallest change in the difference between wall clock and engine clock that is reported to the engine."""
 
 
 def period_ms(spec: TaskSpec) -> int:

@@ -1,7 +1,8 @@
-"""The clocks of simulated processes. Each has an offset and runs slightly fast or slow.
+"""The clocks of simulated processes. Each clock has an offset and runs slightly fast or slow.
 
-*True time* is the number of microseconds since the simulation started, and engines cannot read it. Code that compares
-timestamps or durations from two different nodes therefore fails here, as it would in production.
+*Simulation time* (also called true time) is the number of microseconds since the simulation started. Engines cannot
+read it. Code that compares timestamps or durations from two different nodes therefore fails here, as it would in
+production.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ class SimClock:
     """The clock of one simulated process.
 
     Args:
-        now_us: A function that returns the true time.
+        now_us: Returns the exact number of microseconds since the simulation started.
         start_ms: The reading of this clock when the simulation started, in milliseconds since the epoch.
         drift_ppm: How much too fast the clock runs, in parts per million.
     """
@@ -34,7 +35,7 @@ class SimClock:
         return self.start_ms + self.elapsed_us() // 1000
 
     def true_us(self, at_ms: int) -> int:
-        """Return the earliest true time at which this clock reads `at_ms` or later."""
+        """Return the earliest simulation time, in microseconds, at which this clock reads `at_ms` or later."""
         node_clock_us = (at_ms - self.start_ms) * 1000
         true_us = node_clock_us * _MILLION // (_MILLION + self.drift_ppm)
         while self._to_node_clock_us(true_us) >= node_clock_us:

@@ -51,12 +51,12 @@ _SLOW_US = (50_000, 1_500_000)
 _SLOWDOWNS = (1, 1, 1, 8)
 """The equally likely factors by which a disk's writes are slowed down."""
 _SYNCED_EVERY = 40
-"""About one in this many transactions is synced without being asked, as when SQLite checkpoints its write-ahead log."""
+"""About one in this many transactions is synced automatically, as when SQLite checkpoints its write-ahead log."""
 
 
 @dataclass(slots=True)
 class _SyncedSegment:
-    """The synced state of one journal segment. `chunks` is keyed by chunk number, in ascending order."""
+    """The synced data of one shard or replica in a simulated journal. `chunks` is ordered by its keys."""
 
     head: StoredSegment
     chunks: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
@@ -65,7 +65,7 @@ class _SyncedSegment:
 
 @dataclass(slots=True)
 class _Transaction:
-    """One written transaction, with the true time of the write."""
+    """One transaction that was written to a simulated disk, and the simulation time of the write."""
 
     at_us: int
     steps: bytes
@@ -128,7 +128,7 @@ class SimDisk:
         return len(self._unsynced)
 
     def is_primary(self, segment: int) -> bool:
-        """Return whether the segment holds a shard for which this node is primary."""
+        """Return whether this journal segment stores a shard that this node is the primary of, and not a replica."""
         return segment in self._primary_segments
 
     def read(self) -> JournalContents:
@@ -154,7 +154,10 @@ class SimDisk:
         self._segments, self._primary_segments, self._salvaged = {}, set(), salvaged
 
     def recover(self) -> JournalContents:
-        """Return the journal contents for a starting process. Data salvaged from a damaged journal is returned once."""
+        """Return the journal's contents for a starting process.
+
+        Only the first call returns data from a damaged journal.
+        """
         recovered = self.read()
         if self.is_damaged:
             self.is_damaged = False
@@ -228,7 +231,7 @@ def _read_segment(segment: _SyncedSegment) -> StoredSegment:
 
 
 def _corrupt_segment(segment: StoredSegment, rng: Random, share: float) -> None:
-    """Drop a fraction of a segment's rows and entries, and then the rows that depend on them."""
+    """Damage a stored shard: drop a fraction of its rows and log entries, and the rows that depend on them."""
     chunk = segment.contents
 
     for rows in (
@@ -286,13 +289,13 @@ class SimJournalThread:
         self._start_next_batch()
 
     def close(self, *, killed: bool) -> bool:
-        """Stop the thread because its process exits.
+        """Stop the simulated journal thread because its process exits.
 
         After a kill, the current batch is either written completely or lost. After a normal exit, the whole queue is
         written and synced.
 
         Returns:
-            Whether the last write was torn.
+            Whether the kill caused the current batch to be lost.
         """
         if self._has_exited:
             return False
@@ -346,7 +349,7 @@ class SimJournalThread:
         self._start_next_batch()
 
     def _poll_free_space(self) -> None:
-        """Poll until the disk has free space again, then refill the reserve and notify the node."""
+        """Poll until the disk has free space again. Then restore the reserved space and notify the node."""
         if self._has_exited or self.is_broken:
             return
         if self._disk.is_full:

@@ -28,7 +28,7 @@ from .routes import SimPipe, SimRoutes, WirePayload
 CHANNEL_MAX_COUNT = 1_000
 """The maximum number of frames queued or in flight on one channel. Further frames are dropped."""
 HEARTBEATS_MAX_COUNT = 30
-"""The maximum number of heartbeats in flight to one subscriber. It is low, so that a long cut reaches it."""
+"""The maximum number of heartbeats in flight to one subscriber. It is low, so that long outages reach the limit."""
 LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
 _REDIAL_US = (100_000, 400_000)
@@ -39,7 +39,7 @@ _LATE_HINT_US = 5_000_000
 
 
 class SimProcess(Protocol):
-    """A simulated process, as the network sees it."""
+    """The interface of a simulated process that the simulated network uses."""
 
     @property
     def address(self) -> str:
@@ -48,7 +48,7 @@ class SimProcess(Protocol):
 
     @property
     def is_paused(self) -> bool:
-        """Whether the process is paused, so that it cannot even complete a handshake."""
+        """Whether the whole process is suspended, so that it cannot even complete a handshake."""
         ...
 
     def receive(self, frame: Frame) -> None:
@@ -57,7 +57,7 @@ class SimProcess(Protocol):
 
 
 def address_of(endpoint: str) -> str:
-    """Return the name of the address that an endpoint belongs to."""
+    """Return the host part of an endpoint, such as "web-1" for "tcp://web-1:7040"."""
     return endpoint.removeprefix("tcp://").partition(":")[0]
 
 
@@ -89,7 +89,10 @@ class SimNetwork:
         return self._listeners.get(endpoint)
 
     def remove_process(self, process: SimProcess, *, killed: bool) -> None:
-        """Remove an exited process. Its frames in flight may still arrive, but a kill loses some of them."""
+        """Remove a process that has exited.
+
+        Frames that it sent may still arrive, but some are lost if it was killed.
+        """
         for endpoint in [endpoint for endpoint, listener in self._listeners.items() if listener is process]:
             del self._listeners[endpoint]
         self._reply_channels.pop(id(process), None)
@@ -122,7 +125,7 @@ class SimNetwork:
         on_lost: Callable[[], None],
         on_frame: Callable[[Frame], None] | None = None,
     ) -> SimChannel:
-        """Open a channel to an endpoint. If `on_frame` is given, it receives the frames sent back on the channel."""
+        """Open a simulated connection to an endpoint. If `on_frame` is given, it receives the replies."""
         channel = SimChannel(self, owner, endpoint, on_lost, on_frame)
         self._channels.append(channel)
         return channel
@@ -200,7 +203,7 @@ class SimNetwork:
         return bytes(data)
 
     def arrive(self, channel: SimChannel, listener: SimProcess, payload: WirePayload) -> None:
-        """Deliver a payload to a listener, unless it fails to decode."""
+        """Deliver a frame to the listening process. Raw bytes that cannot be decoded are counted and dropped."""
         frame = payload if isinstance(payload, Frame) else self._read(payload)
         if frame is not None:
             channels = self._reply_channels.setdefault(id(listener), {})
@@ -215,7 +218,7 @@ class SimNetwork:
             return None
 
     def report_disconnect(self, source: str, target: str, on_lost: Callable[[], None]) -> None:
-        """Notify the other end that its connection broke. The notification may be prompt, late or lost."""
+        """Notify a process that one of its connections has broken. The notification may be prompt, late or lost."""
         rng = self.routes.rng
         chance = rng.random()
         if not self.routes.reaches(source, target) or chance < 0.05:
@@ -234,7 +237,7 @@ class SimNetwork:
 
 
 class SimChannel:
-    """An outgoing channel from one process to an endpoint, which reconnects automatically.
+    """A simulated outgoing socket from one process to an endpoint. It reconnects automatically.
 
     Attributes:
         listener: The process at the other end of the current connection, or None if there is no connection.
@@ -268,7 +271,7 @@ class SimChannel:
         self.send_bytes(self._network.through_codec(frame))
 
     def send_bytes(self, payload: WirePayload) -> None:
-        """Send or queue a payload without passing it through the codec."""
+        """Send or queue a frame or raw bytes, without the usual check that encodes and decodes the frame."""
         pending_count = len(self._waiting) + (len(self._pipe.in_flight) if self._pipe is not None else 0)
         if self._closed:
             self._network.lost_count += 1
@@ -299,14 +302,14 @@ class SimChannel:
             self._dial_later(_REDIAL_US)
 
     def on_owner_exit(self, *, killed: bool) -> None:
-        """Close the channel because its process has exited: at once after a kill, otherwise after a linger period."""
+        """Close the channel because its process has exited: at once after a kill, and otherwise after a short delay."""
         if killed:
             self.close()
         else:
             self.linger()
 
     def linger(self) -> None:
-        """Close the channel after a short delay that lets queued frames leave."""
+        """Close the channel after a short delay, during which queued frames can still be sent."""
         self._routes.call_later(LINGER_US, self.close)
 
     def close(self) -> None:
@@ -378,7 +381,10 @@ class SimSubscription:
         self._dial_later(_DIAL_US)
 
     def write(self, frame: Frame) -> None:
-        """Forward a published heartbeat to the subscriber, or drop it."""
+        """Forward a published heartbeat to the subscriber.
+
+        Drop it if too many are in flight, and sometimes at random.
+        """
         if self._pipe is None:
             return
         if len(self._pipe.in_flight) >= HEARTBEATS_MAX_COUNT:

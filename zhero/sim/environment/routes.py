@@ -20,10 +20,10 @@ from ...core.schema.messages import Frame
 CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
 WirePayload = Frame | bytes
-"""A frame that has passed through the codec, or raw bytes that may not be a valid frame."""
+"""Data on the simulated network: a frame that has been encoded and decoded, or raw bytes that may be invalid."""
 
 _RETRANSMIT_MAX_US = 1_000_000
-"""The maximum delay before stalled frames are retransmitted after a route is healed."""
+"""The maximum delay before waiting frames are sent again after a network outage has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +44,11 @@ class NetworkQuality:
 
 
 class SimRoutes:
-    """The reachability and delay between all addresses.
+    """The simulated network paths (routes) between all addresses: which are blocked, and how long frames take.
 
     Attributes:
-        cuts: The time at which each currently cut route was cut, keyed by (source, target).
-        healed_us: The time at which each route was last healed.
+        cuts: The time at which each currently blocked route was cut, keyed by (source, target).
+        healed_us: The time at which each route was last restored.
         refused: The routes on which a firewall refuses connections.
     """
 
@@ -65,7 +65,7 @@ class SimRoutes:
         self._stalled_pipes: list[SimPipe] = []
 
     def delay_us(self) -> int:
-        """Draw the delay of the next frame."""
+        """Return a random network delay for the next frame."""
         network_quality, rng = self.network_quality, self.rng
         if rng.random() < network_quality.slow_share:
             return rng.randint(network_quality.delay_us[0], network_quality.slow_us)
@@ -79,11 +79,11 @@ class SimRoutes:
         return self.reaches(source, target) and self.reaches(target, source)
 
     def cut(self, source: str, target: str) -> None:
-        """Cut the route from `source` to `target`."""
+        """Block all network traffic from `source` to `target`. The opposite direction is not affected."""
         self.cuts.setdefault((source, target), self.now_us())
 
     def heal(self, source: str, target: str) -> None:
-        """Heal the route from `source` to `target`, and resume the stalled pipes."""
+        """Restore network traffic from `source` to `target`, and resume the connections that were waiting for that."""
         if self.cuts.pop((source, target), None) is not None:
             self.healed_us[source, target] = self.now_us()
             stalled, self._stalled_pipes = self._stalled_pipes, []
@@ -91,18 +91,21 @@ class SimRoutes:
                 pipe.resume()
 
     def heal_all(self) -> None:
-        """Heal every cut route."""
+        """Restore network traffic on every route that is blocked."""
         for source, target in list(self.cuts):
             self.heal(source, target)
 
     def last_cut_us(self, source: str, target: str) -> int:
-        """Return the last time at which the route was down: now if it still is, or the far past if it never was."""
+        """Return the last time at which traffic from `source` to `target` was blocked.
+
+        The result is the current time if it is still blocked, and a time in the far past if it never was.
+        """
         if (source, target) in self.cuts:
             return self.now_us()
         return self.healed_us.get((source, target), -(1 << 60))
 
     def park(self, pipe: SimPipe) -> None:
-        """Register a stalled pipe, to be resumed when a route is healed."""
+        """Remember a connection whose route is blocked, so that it is resumed when a route is restored."""
         self._stalled_pipes.append(pipe)
 
 
@@ -138,7 +141,7 @@ class SimPipe:
         return in_flight[arriving_count:]
 
     def resume(self) -> None:
-        """Retransmit the payloads in flight if the pipe was stalled."""
+        """Resend the frames in flight, if this connection was waiting for its blocked route to be restored."""
         if not self._is_stalled:
             return
         self._is_stalled = False

@@ -1,7 +1,7 @@
 """Injects process and network faults at random times, as the simulation's `Scenario` specifies.
 
-Each kind of fault is a method that picks its victims, injects the fault once and schedules its end. After the load
-phase, `FaultInjector.heal` ends all faults at once.
+Each kind of fault is a method that picks the affected nodes, injects the fault once and schedules its end. When the
+simulation stops sending requests, `FaultInjector.heal` ends all faults at once.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..workload import SimOptions
 
 _NEW_IDENTITY_DELAY_MS = 500
 _FIREWALL_MS = (50, 900)
-"""The range of the time for which a firewall refuses connections."""
+"""The shortest and the longest time for which a simulated firewall refuses connections."""
 # Two firewall faults closer together than this could legitimately be mistaken for a death.
 _FIREWALL_GAP_US = 5_000_000
 
@@ -45,12 +45,12 @@ class FaultTarget(Protocol):
         ...
 
     def end_load_within(self, within_ms: int) -> None:
-        """End the load phase within `within_ms` at the latest."""
+        """End the phase in which requests are sent and faults are injected, after at most `within_ms`."""
         ...
 
 
 class FaultInjector:
-    """An injector of crashes, stalls and network faults at random times."""
+    """The component that injects crashes, stalls and network faults at random times."""
 
     def __init__(self, simulation: FaultTarget) -> None:
         self._simulation = simulation
@@ -90,7 +90,7 @@ class FaultInjector:
         self._active = False
 
     def heal(self) -> None:
-        """Heal all routes, resume all stalled nodes, and restart the nodes that the cluster needs in order to form."""
+        """End all faults: restore the network, resume stalled nodes, and restart the nodes that the cluster needs."""
         self._active = False
         self._healed = True
         self._cuts.clear()
@@ -106,14 +106,14 @@ class FaultInjector:
                     self._simulation.start_at(address)
 
     def on_exit(self, node: SimNode) -> None:
-        """Restart the first node with a new id if it exited because another process has its identity."""
+        """Restart the first node with a new id, if that node exited because another process was using its id."""
         first = self._simulation.addresses[0]
         exited_by_itself = not (node.was_killed or node.observed.is_leaving or node.disk is not None)
         if self._healed and node is first.node and exited_by_itself and self._first_is_seed():
             self._call_later_ms(_NEW_IDENTITY_DELAY_MS, lambda: self._restart_with_new_id(first))
 
     def _first_is_seed(self) -> bool:
-        """Return whether a live node uses the first address as a seed, and so may need it to find the cluster."""
+        """Return whether a live node has the first node's address as a seed, and so may need it to find the cluster."""
         first = self._simulation.addresses[0]
         return any(first.endpoint in address.seeds for address in self._simulation.addresses if address.live_node)
 
@@ -131,7 +131,7 @@ class FaultInjector:
         self._simulation.call_later(int(duration_ms * 1000), action)
 
     def _draw_duration_ms(self) -> int:
-        """Draw the duration of a fault, often close to the time after which a node is declared dead."""
+        """Return a random duration for a fault. It is often close to the time after which a node is declared dead."""
         rng = self._rng
         return rng.choice((rng.randint(50, 800), rng.randint(500, 4_000), rng.randint(3_000, 15_000)))
 
@@ -169,7 +169,7 @@ class FaultInjector:
         self._schedule_restart(address)
 
     def _schedule_restart(self, address: SimAddress) -> None:
-        """Usually schedule a restart at the address, after a short or a long delay.
+        """Decide at random whether to restart the process at this address, after a short or a long delay.
 
         The last live process is always restarted, because the simulation would otherwise stop.
         """
@@ -246,7 +246,10 @@ class FaultInjector:
     # --- network ------------------------------------------------------------------------------------------------------
 
     def _cut_route(self, source: str, target: str, duration_ms: int) -> None:
-        """Cut one route for `duration_ms`. Several faults may cut the same route at once."""
+        """Block traffic from `source` to `target` for `duration_ms`.
+
+        Several faults may block the same route at once.
+        """
         route = (source, target)
         self._cuts[route] = self._cuts.get(route, 0) + 1
         self._routes.cut(source, target)
@@ -286,7 +289,7 @@ class FaultInjector:
                 self._cut_both_ways(first, second, duration_ms)
 
     def _bridge(self) -> None:
-        """Split the addresses into two groups, except for one address that reaches both."""
+        """Partition the network into two groups, except for one address that can still reach both groups."""
         names = self._rng.sample(
             [address.name for address in self._simulation.addresses], len(self._simulation.addresses)
         )
@@ -301,7 +304,7 @@ class FaultInjector:
                 self._cut_both_ways(first, second, duration_ms)
 
     def _flap(self) -> None:
-        """Cut and heal the routes between two addresses several times."""
+        """Make the network between two random addresses fail and recover several times."""
         self._coverage["flap"] += 1
         first, second = self._pick_two_addresses()
         for number in range(self._rng.randint(3, 8)):

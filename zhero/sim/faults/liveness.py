@@ -1,8 +1,8 @@
 """The liveness phase at the end of a simulation, in which the cluster must recover.
 
-First all faults are healed. The nodes must then agree on the member list and on one owner, and every member must reply
-to a cluster-wide query. Next, all accepted jobs must finish, as verified by the model for a single node and by the
-cluster checkers otherwise. Finally, every schedule must keep running.
+First all faults are healed. The nodes must then agree on the member list and on one owner of the delayed queue, and
+every member must reply to a cluster-wide query. Next, all accepted jobs must finish. The model verifies this for a
+single node, and the cluster checkers verify it otherwise. Finally, every schedule must keep running.
 """
 
 from __future__ import annotations
@@ -27,29 +27,33 @@ from .outages import OutageInjector
 
 FINISH_MAX_US = 120_000_000
 JOB_MAX_US = 20_000_000
-"""The time that a single node gets to finish its jobs, and the extra time per remaining job."""
+"""The extra time that a single node gets for each unfinished job, in addition to `FINISH_MAX_US`."""
 CLUSTER_FINISH_MAX_US = 90_000_000
 LOW_PRIORITY_JOB_MAX_US = 20_000_000
-"""The extra time that a cluster gets per remaining low-priority job.
+"""The extra time that a cluster gets for each unfinished low-priority job.
 
-Low priorities get one assignment in 16. With few slots and a slow network, an assignment takes more than a second.
+Only one in 16 assignments goes to a low-priority job. With few worker slots and a slow network, each assignment takes
+more than a second.
 """
 LEAVE_MAX_US = 30_000_000
 """The maximum time that a node may take to exit after it is asked to shut down."""
 HANDOFF_MIN_MS = 10_000
 """The shutdown timeout below which a node may be unable to hand off its jobs."""
 WINDOWS_MAX_US = 20_000_000
-"""How long a member with slots may advertise no capacity while no job is waiting. Periodic tasks may run meanwhile."""
+"""How long a member with worker slots may report that it can take no jobs, while no job is waiting.
+
+Periodic jobs may occupy its slots during this time.
+"""
 WATCHED_MAX_COUNT = 5
-"""The largest cluster whose schedules are checked at the end. The check needs much virtual time, so it is costly."""
+"""The maximum number of nodes for which the costly final check, that schedules keep running, is performed."""
 IDLE_US = 10_000_000
 """How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
-"""The frames per second that an idle node may send, excluding heartbeats and retries to seeds and dead members."""
+"""The maximum frames per second that an idle node may send. Heartbeats and reconnection attempts do not count."""
 
 
 class LivenessTarget(Protocol):
-    """The parts of a simulation that the liveness phase needs."""
+    """The parts of a simulation that are needed for its final phase, which checks that the cluster recovers."""
 
     rng: Random
     coverage: Counter[str]
@@ -85,7 +89,7 @@ class LivenessPhase:
         self._simulation = simulation
 
     def run(self) -> None:
-        """Heal all faults and run the liveness checks.
+        """End all faults, and check that the cluster recovers and finishes its jobs.
 
         Raises:
             InvariantViolation: The nodes disagree, or a job, call or shutdown never finishes.
@@ -111,9 +115,10 @@ class LivenessPhase:
             self._check_cluster_finishes(simulation.cluster_checker)
 
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
-        """Return whether the cluster may start jobs.
+        """Return whether the cluster is allowed to start jobs.
 
-        In majority mode it may not if too many nodes died and were replaced by nodes with new ids.
+        With `partition="majority"`, it is not allowed to if too many nodes died and were replaced by nodes with new
+        ids.
         """
         simulation, limits = self._simulation, self._simulation.options.limits
         live_ids = {node.incarnation.node for node in simulation.live_nodes}
@@ -167,7 +172,7 @@ class LivenessPhase:
             if job_model.reply_model.is_leaving and not node.shutdown_checker.has_left and not node.has_exited:
                 raise InvariantViolation("the node was asked to shut down but never finished")
             for job in [] if job_model.reply_model.is_leaving or node.has_exited else job_model.unfinished(at_ms):
-                raise InvariantViolation("P1: the job never finished after the load phase", job.job, job.task)
+                raise InvariantViolation("P1: the job never finished after all faults were healed", job.job, job.task)
             simulation.coverage["job of a removed task"] += any(
                 job.task not in job_model.specs for job in job_model.state.live.values()
             )
@@ -211,7 +216,7 @@ class LivenessPhase:
             cluster_checker.occurrence_checker.check_all_continue(simulation.live_nodes, since_us)
 
     def _check_windows_open(self) -> None:
-        """Check that every member with slots advertises capacity to every other member while no job is waiting."""
+        """Check that every member with worker slots offers to take jobs from all peers while no job is waiting."""
         simulation = self._simulation
 
         def are_open() -> bool:
@@ -265,7 +270,7 @@ class LivenessPhase:
         return True
 
     def _query_all_nodes(self) -> str:
-        """Request the cluster status from every node. This may fail briefly after a route is healed.
+        """Request the cluster status from every node. Replies may be incomplete shortly after a network outage.
 
         Returns:
             A description of the first incomplete reply, or an empty string if all replies are complete.
@@ -283,9 +288,12 @@ class LivenessPhase:
         for caller, ref in queries:
             answer = caller.answers.get(ref)
             if not isinstance(answer, ClusterStatus):
-                return f"unexpected reply to a status query: {format_value(answer)}"
+                return f"a status query got an unexpected reply: {format_value(answer)}"
             if answer.unreachable or len(answer.members) != len(queries):
-                return f"{len(queries)} nodes live, {len(answer.members)} listed, no reply from {answer.unreachable}"
+                return (
+                    f"the cluster status lists {len(answer.members)} of {len(queries)} live nodes, "
+                    f"and these members did not reply: {answer.unreachable}"
+                )
         return ""
 
     def _check_idle_traffic(self) -> None:
@@ -317,7 +325,7 @@ def _is_done(node: SimNode, at_ms: int) -> bool:
 
 
 def _may_start(node: SimNode) -> bool:
-    """Return whether the node sees a majority and may therefore start jobs."""
+    """Return whether the node can reach a majority of the members, and is therefore allowed to start jobs."""
     return any(
         status.member.incarnation == node.incarnation and not status.fenced
         for status in node.engine.members(node.clock.now_ms())
@@ -325,5 +333,5 @@ def _may_start(node: SimNode) -> bool:
 
 
 def _has_backlog(node: SimNode) -> bool:
-    """Return whether the node has more ready jobs than capacity, which can delay periodic tasks indefinitely."""
+    """Return whether the node has more ready jobs than it can run at once. Periodic jobs may then wait indefinitely."""
     return sum(len(log.shard.ready) for log in node.engine.shards) > node.observed.capacity

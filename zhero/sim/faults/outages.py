@@ -49,7 +49,7 @@ class OutageTarget(Protocol):
 
 
 class OutageInjector:
-    """An injector of blackouts, power cuts and disk faults at random times."""
+    """The component that injects disk faults, power cuts and kills of all processes, at random times."""
 
     def __init__(self, simulation: OutageTarget) -> None:
         self._simulation = simulation
@@ -80,7 +80,7 @@ class OutageInjector:
         self._active = False
 
     def heal(self) -> None:
-        """Repair all disks, and restart most of the exited processes that have one."""
+        """Repair all disks, and restart most of the exited processes that have a disk."""
         simulation = self._simulation
         self._active, self._healed = False, True
         for address in simulation.addresses:
@@ -174,7 +174,7 @@ class OutageInjector:
         return [address for address, _ in victims]
 
     def _lose_unsynced(self, address: SimAddress) -> None:
-        """Discard a random tail of the unsynced writes on an address's disk."""
+        """Discard a random number of the most recent unsynced writes on the disk at this address."""
         disk = address.disk
         assert disk is not None
         since_us = disk.lose_unsynced(self._rng.randint(0, disk.unsynced_count))
@@ -219,10 +219,10 @@ class OutageInjector:
             self._repair_when_unused(address, address.disk)
 
     def _repair_when_unused(self, address: SimAddress, disk: SimDisk) -> None:
-        """Wait until no process uses a failed disk, then repair the disk and restart the node.
+        """Wait until no process uses a failed disk. Then repair the disk and restart the node.
 
-        A process may exit before it notices the failure. Its replacement then writes to the disk, and those writes must
-        not be discarded while it runs.
+        The wait is needed because a process may exit before it notices the failure. A restarted process then writes to
+        the same disk, and those writes must not be discarded while that process runs.
         """
         if self._healed:
             return

@@ -59,10 +59,13 @@ from .jobs import JobModel
 from .schedules import ScheduleModel
 
 _PASSIVE_METHODS = ("give_up",)
-"""The inputs that give the engine information without making it process pending work."""
+"""The kinds of simulation step that only give the engine information, so that it may still have pending work."""
 _CHECKED_COUNT = 30
 _CHECKED_IDLE_COUNT = 5
-"""The average number of live jobs inspected per step: for steps with log entries, and for steps without."""
+"""The average number of jobs that the engine's consistency check may inspect per step.
+
+`_CHECKED_COUNT` applies to steps that add log entries, and `_CHECKED_IDLE_COUNT` to all other steps.
+"""
 _LOWER_EVERY = 16
 _SLACK_COUNT = 40
 
@@ -72,10 +75,10 @@ def _may_have_pending_work(step: TraceStep) -> bool:
 
 
 class StepChecker(Protocol):
-    """A checker that receives every step of one node."""
+    """A checker that inspects every call into one node's engine, together with the effects of that call."""
 
     def after_step(self, step: TraceStep) -> None:
-        """Check one step.
+        """Check one call into the engine and its effects.
 
         Raises:
             InvariantViolation: The step violates an invariant.
@@ -86,8 +89,8 @@ class StepChecker(Protocol):
 class EngineChecker:
     """A checker that runs the engine's own consistency checks.
 
-    Those checks inspect every job, so they run less often when many jobs are live or when steps add no log entries.
-    Corrupted state is still corrupted a few steps later.
+    Those checks inspect every job, so they run less often when there are many jobs or when no log entries are added.
+    This misses little, because corrupted state is still corrupted a few steps later.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -108,7 +111,7 @@ class EngineChecker:
 
 
 class PhaseChecker:
-    """A checker that verifies that each shard follows the phase transitions in `core/failover/phases.py`."""
+    """A checker that verifies that each shard makes only the failover transitions in `core/failover/phases.py`."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -120,7 +123,7 @@ class PhaseChecker:
         try:
             self._page.observe(self._engine.phases(), self._engine.moved_shards, step.now_ms)
         except Bug as bug:
-            raise InvariantViolation(f"invalid shard phase: {bug}") from bug
+            raise InvariantViolation(f"a shard is in an invalid failover phase: {bug}") from bug
 
 
 class ReplicaChecker:
@@ -141,7 +144,7 @@ class ReplicaChecker:
             self.add_shard(log)
 
     def add_shard(self, log: ShardLog) -> None:
-        """Start a replica of a shard from a snapshot."""
+        """Create the checker's own replica of a shard, from a snapshot of the shard's current contents."""
         replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
             replica.epoch = max(replica.epoch, chunk.epoch)
@@ -150,7 +153,7 @@ class ReplicaChecker:
         self._puts.pop(log, None)
 
     def record_entry(self, log: ShardLog, entry: Entry) -> None:
-        """Queue a shard's next log entry, to be applied at the end of the step."""
+        """Queue a shard's new log entry. `after_step` applies it to the checker's replica."""
         self._entries.append((log, entry))
 
     def after_step(self, step: TraceStep) -> None:
@@ -183,23 +186,24 @@ class ReplicaChecker:
             if numbered_alike and primary_jobs == replica_jobs:
                 continue
             if _queued(shard, primary_jobs) != _queued(replica, replica_jobs):
-                raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
+                raise InvariantViolation(f"shard {name} and its replica differ in `{attribute}`")
         for attribute in ("schedules", "occurrences", "broadcasts", "keyed", "bytes", "last_index"):
             if getattr(shard, attribute) != getattr(replica, attribute):
-                raise InvariantViolation(f"shard {name} and its replica differ in {attribute}")
+                raise InvariantViolation(f"shard {name} and its replica differ in `{attribute}`")
         for primary_jobs, replica_jobs in ((shard.peek_records(), replica.peek_records()), (shard.dead, replica.dead)):
             job = _first_difference(primary_jobs, replica_jobs)
             if job is not None:
                 raise InvariantViolation(
-                    f"{format_value(primary_jobs.get(job))} of shard {name} is "
+                    f"a job of shard {name} is {format_value(primary_jobs.get(job))} on the primary, but "
                     f"{format_value(replica_jobs.get(job))} in the replica",
                     job,
                 )
 
 
 def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
-    """Return the header and data of each queued job. Headers are resolved because a replica may number them
-    differently.
+    """Return the header and the encoded data of each queued job.
+
+    Queued jobs refer to their headers by number. The numbers are resolved here, because a replica may use other ones.
     """
     headers = shard.headers.from_number(0)
     return {job: (headers[int.from_bytes(packed[:4])], packed[4:]) for job, packed in queue.items()}
@@ -227,10 +231,10 @@ def _first_difference(primary_jobs: dict[JobId, JobRecord], replica_jobs: dict[J
 
 @dataclass(slots=True)
 class _ReadyLane:
-    """The ready jobs of one queue, task and priority, which must be assigned in FIFO order.
+    """The ready jobs that have the same queue, task and priority (a *lane*). They must be assigned in FIFO order.
 
     Attributes:
-        bypassed_count: The number of assignments to other lanes since this lane's first job became eligible.
+        bypassed_count: The number of jobs from other lanes that were assigned while this lane's first job waited.
         levels: The largest number of priorities that have competed in this lane's queue.
         tasks: The largest number of tasks that have competed at this lane's priority.
     """
@@ -245,18 +249,21 @@ class _ReadyLane:
 
     @property
     def bound(self) -> int:
-        """The maximum number of assignments that may bypass this lane.
+        """The maximum number of other jobs that may be assigned while the first of these ready jobs waits.
 
-        The two shards alternate, and within each shard, child jobs alternate with other jobs. One assignment in 16 goes
-        to the lower priorities in round-robin order, and the tasks within a priority also rotate. The result is doubled
-        because priorities and tasks come and go.
+        The node's own shard and the delayed queue take turns. Within each of them, the child jobs of broadcasts
+        alternate with other jobs. One assignment in 16 goes to the lower priorities in round-robin order, and the tasks
+        within a priority also rotate. The result is doubled because priorities and tasks appear and disappear.
         """
         lower = _LOWER_EVERY * (self.levels - 1) if self.levels > 1 else 1
         return 2 * 4 * lower * self.tasks + _SLACK_COUNT
 
 
 class FairnessChecker:
-    """A checker that verifies FIFO order within each lane, and that no job starves or waits while a slot is free."""
+    """A checker that verifies that jobs are assigned fairly.
+
+    Jobs with the same queue, task and priority keep FIFO order. No job starves, or waits while a worker slot is free.
+    """
 
     def __init__(self, job_model: JobModel, shutdown_checker: ShutdownChecker) -> None:
         self._job_model = job_model
@@ -301,7 +308,10 @@ class FairnessChecker:
         self._check_idle(step)
 
     def _register(self, job: JobId, name: str, task: str, priority: int, is_broadcast: bool) -> None:
-        """Record the lane of a new job. A broadcast has no lane, and its child jobs get separate lanes."""
+        """Record the queue, task and priority of a new job.
+
+        For a broadcast, only its child jobs are recorded, later.
+        """
         if self._key_of.pop(job, None) is not None:
             self._reused_ids.add(job)
         if not is_broadcast:
@@ -326,7 +336,9 @@ class FairnessChecker:
         if served is None:
             raise InvariantViolation("a job was assigned although it was not ready", job)
         if (first := next(iter(served.jobs))) != job and job not in self._reused_ids:
-            raise InvariantViolation("a job was assigned before an earlier job", job, first)
+            raise InvariantViolation(
+                "a job was assigned before an earlier job of the same task and priority", job, first
+            )
         self._drop(job)
         served.bypassed_count = 0
         waiting = [lane for lane in self._lanes.values() if lane.jobs and lane.task in self._job_model.specs]
@@ -344,7 +356,7 @@ class FairnessChecker:
                 first = next(iter(lane.jobs))
                 detail = f"{lane.queue}, {lane.task}, {lane.priority}: {lane.levels} priorities, {lane.tasks} tasks"
                 raise InvariantViolation(
-                    f"a job is starving: {lane.bypassed_count} assignments bypassed it ({detail})", first
+                    f"a job is starving: {lane.bypassed_count} other jobs were assigned before it ({detail})", first
                 )
 
     def _check_idle(self, step: TraceStep) -> None:
@@ -359,7 +371,7 @@ class FairnessChecker:
             return
         for lane in self._lanes.values():
             if lane.jobs and lane.task in self._job_model.specs:
-                raise InvariantViolation("a ready job was not assigned to a free slot", next(iter(lane.jobs)))
+                raise InvariantViolation("a ready job was not assigned to a free worker slot", next(iter(lane.jobs)))
 
 
 class ShutdownChecker:
@@ -454,9 +466,10 @@ class QueryChecker:
                     self._check_status(answer)
 
     def _expected_listing(self, task: str | None = None) -> dict[JobId, None]:
-        """Return the ids that a list of live jobs must contain.
+        """Return the ids that a listing of unfinished jobs must contain.
 
-        The list includes upcoming occurrences, and shows the child jobs of a broadcast instead of the broadcast.
+        The listing includes the next job of each periodic task. It shows the child jobs of a broadcast instead of the
+        broadcast itself.
         """
         jobs = dict.fromkeys(
             job.job
@@ -483,7 +496,7 @@ class QueryChecker:
         if answer.total != len(expected) or len(listed) != count or not expected.keys() >= set(listed):
             missing = [job for job in expected if job not in listed]
             raise InvariantViolation(
-                f"{len(listed)} of {answer.total} jobs listed, expected {len(expected)}; missing "
+                f"a job list has {len(listed)} of {answer.total} jobs, expected {len(expected)}; it lacks "
                 f"{format_value(missing)}"
             )
         for info in answer.jobs:
@@ -503,14 +516,14 @@ class QueryChecker:
         assigned_count = answer.queues["local"] + answer.queues["processing"]
         if sum(answer.queues.values()) != count or assigned_count != self._job_model.state.assigned_count:
             raise InvariantViolation(
-                f"job counts are {answer.queues}, expected {count} jobs with "
+                f"the node reports the job counts {answer.queues}, expected {count} jobs with "
                 f"{self._job_model.state.assigned_count} assigned"
             )
 
     def _check_stats(self, answer: Stats) -> None:
         expected = {name: self._job_model.state.counters[name] for name in answer.totals}
         if expected != answer.totals:
-            raise InvariantViolation(f"statistics are {answer.totals}, expected {expected}")
+            raise InvariantViolation(f"the node reports the statistics {answer.totals}, expected {expected}")
 
     def _check_status(self, answer: ClusterStatus) -> None:
         self._check_count(JobCounts(answer.queues))
@@ -522,4 +535,4 @@ class QueryChecker:
             or not set(answer.missing) <= waiting
             or schedules != expected
         ):
-            raise InvariantViolation(f"wrong cluster status: {format_value(answer)}")
+            raise InvariantViolation(f"the node reports a wrong cluster status: {format_value(answer)}")

@@ -56,9 +56,9 @@ class JobModel:
         self._steps_count = 0
 
     def unfinished(self, until_ms: int) -> list[ModelJob]:
-        """Return the runnable live jobs accepted up to `until_ms`.
+        """Return the unfinished jobs that were accepted up to `until_ms` and that the node is able to run.
 
-        Later jobs are excluded because periodic tasks never stop creating them.
+        Later jobs are excluded because periodic tasks never stop creating new jobs.
         """
         live = self.state.live.values()
         return [job for job in live if job.accepted_ms <= until_ms and (job.task in self.specs or job.parent)]
@@ -66,7 +66,7 @@ class JobModel:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def after_step(self, step: TraceStep) -> None:
-        """Apply a step to the model and compare the result with the engine.
+        """Update the model with one call into the engine and its effects, and compare the model with the engine.
 
         Raises:
             InvariantViolation: The engine differs from the model.
@@ -99,7 +99,10 @@ class JobModel:
         self._compare()
 
     def _on_input(self, step: TraceStep) -> int:
-        """Apply the step's input, and return the number of executor reports that the engine must ignore."""
+        """Update the model with what the engine was given in this step.
+
+        Return how many executor reports are outdated.
+        """
         if step.method == "tick":
             self.state.ticked_ms = step.now_ms
             self.reply_model.check_query_deadlines(step)
@@ -126,7 +129,7 @@ class JobModel:
                 self.state.counters["started"] += 1
 
     def _on_finished(self, reports: list[RunReport], step: TraceStep) -> int:
-        """Apply the reports of finished runs, and return the number of stale reports among them."""
+        """Update the model with the executor's reports of finished jobs. Return how many reports are outdated."""
         ignored = 0
         for report in reports:
             job = self.state.jobs.get(report.job)
@@ -147,7 +150,7 @@ class JobModel:
         return ignored
 
     def _on_cannot_stop(self, job: JobId) -> None:
-        """Expect a negative reply to each cancel call for an uninterruptible job or for its broadcast."""
+        """Expect each cancel call for this job, or for its broadcast, to return False, because the job cannot stop."""
         self._coverage["cannot stop"] += 1
         parent = self.state.jobs[job].parent
         for caller, (awaited, cancel) in list(self.state.waiters.items()):
@@ -160,7 +163,7 @@ class JobModel:
     def _on_advanced(self, entry: ScheduleAdvanced, shard_name: str, step: TraceStep) -> None:
         header = entry.header
         if self.state.is_present(entry.job):
-            raise InvariantViolation("P4: an existing occurrence was created again", entry.job, header.task)
+            raise InvariantViolation("P4: a schedule created a job that already exists", entry.job, header.task)
         created = ModelJob(
             entry.job,
             header.task,
@@ -179,23 +182,25 @@ class JobModel:
         broadcast = self.state.jobs.get(entry.job)
         if broadcast is None or broadcast.scope != "all" or broadcast.state is not JobState.READY:
             raise InvariantViolation(
-                f"P5: {format_value(broadcast)} was fanned out but is not a ready broadcast", entry.job
+                f"P5: child jobs were created for {format_value(broadcast)}, which is not a ready broadcast", entry.job
             )
         if step.node_clock_us < broadcast.not_before_us:
-            raise InvariantViolation("P3: a broadcast was fanned out early", entry.job)
+            raise InvariantViolation("P3: a broadcast was sent to the members before it was due", entry.job)
         if broadcast.task not in self.specs:
-            raise InvariantViolation("P1: a broadcast was fanned out although no member has its task", entry.job)
+            raise InvariantViolation("P1: a broadcast was started although no member has its task", entry.job)
         busy = broadcast.number > 0 and self._is_busy(broadcast.task)
         me = self._engine.me.incarnation
         able = self.capacity > 0 and not busy and self._child_id_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
-            raise InvariantViolation(f"P5: a broadcast was fanned out to the wrong members, able={able}", entry.job)
+            raise InvariantViolation(
+                f"P5: a broadcast was sent to the wrong members (this node can run it: {able})", entry.job
+            )
         self._coverage["broadcast"] += able
         self._coverage["occurrence skipped by a busy member"] += busy
         self.state.fan_out(broadcast, entry.members, entry.skipped, step.now_ms)
 
     def _on_done(self, entry: Done, step: TraceStep) -> None:
-        """Check the child jobs that the engine finishes as skipped or lost because their task was removed."""
+        """Check a broadcast's child jobs that the engine marks as skipped or lost because their task was removed."""
         for job_id, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             if outcome.status not in (Status.SKIPPED, Status.LOST):
                 continue
@@ -206,20 +211,23 @@ class JobModel:
             gone = child.task not in self.specs and step.node_clock_us >= child.not_before_us
             if child.state is not JobState.READY or not gone or outcome.status is not expected_status:
                 raise InvariantViolation(
-                    f"P5: {format_value(child)} wrongly finished as {outcome.status.value}", job_id
+                    f"P5: the child job {format_value(child)} wrongly finished as {outcome.status.value}", job_id
                 )
             self._coverage["child job of a removed task"] += 1
             self.state.finish(child, outcome, step.now_ms)
 
     def _is_busy(self, task: str) -> bool:
-        """Return whether an earlier occurrence of a broadcast task still has an unfinished child job."""
+        """Return whether an earlier scheduled broadcast of this task still has an unfinished child job."""
         return any(
             other.state is JobState.BROADCAST and other.task == task and other.number and other.open_children
             for other in self.state.live.values()
         )
 
     def _child_id_is_free(self, job: JobId) -> bool:
-        """Return whether the child job's id is unused. A revived child of an older broadcast may still have it."""
+        """Return whether the id that this broadcast's child job would get is unused.
+
+        A child job of an older broadcast may still have that id, if it was retried as a dead letter.
+        """
         child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
         return child is None or not child.is_live
 
@@ -251,7 +259,7 @@ class JobModel:
         actual = (*content, run.enqueued_at_ms, run.attempt, run.tries, run.number)
         if expected != actual:
             raise InvariantViolation(
-                f"P3: expected a run with {format_value(expected)}, got {format_value(actual)}", run.job
+                f"P3: a job started with {format_value(actual)}, expected {format_value(expected)}", run.job
             )
         self.state.assign(job)
         if self.state.assigned_count > self.capacity:
@@ -270,11 +278,12 @@ class JobModel:
         displaced = sorted(self.state.displaced, key=lambda job: jobs[job].shard_name)
         if reported != displaced:
             raise InvariantViolation(
-                f"expected evictions {format_value(displaced)}, but events name {format_value(reported)}", *displaced
+                f"the engine evicted the dead letters {format_value(reported)}, expected {format_value(displaced)}",
+                *displaced,
             )
         count = sum(isinstance(event, ReportIgnored) for event in events)
         if count != ignored:
-            raise InvariantViolation(f"{count} executor reports were ignored, expected {ignored}")
+            raise InvariantViolation(f"the engine ignored {count} executor reports, expected {ignored}")
 
     def _compare(self) -> None:
         """Check that the engine's jobs, dead letters and byte count match the model."""
@@ -295,7 +304,9 @@ class JobModel:
         actual = (sum(map(len, shards)), sum(len(shard.dead) for shard in shards), sum(shard.bytes for shard in shards))
         expected = (len(state.live), len(state.dead), state.bytes)
         if actual != expected:
-            raise InvariantViolation(f"P1: (live, dead, bytes) are {actual}, expected {expected}")
+            raise InvariantViolation(
+                f"P1: the counts of unfinished jobs, dead letters and bytes are {actual}, expected {expected}"
+            )
 
     def engine_state(self, job: JobId) -> JobState:
         """Return the state of a job in the engine.

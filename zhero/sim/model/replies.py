@@ -56,11 +56,12 @@ class ReplyModel:
         answer_ms: The time within which a cluster-wide query must be answered.
 
     Attributes:
-        unexplained_puts: The jobs added in this step that no call explains yet, each with its shard names.
-        skips: The cancel calls of this step for ids that are not jobs, each with its reply. `ScheduleModel` checks
-            these and the next two lists.
-        occurrence_waits: The ids, presumably of future occurrences, that callers started to await in this step.
-        occurrence_answers: The replies in this step about future occurrences.
+        unexplained_puts: The jobs that were added in this step and not yet matched to a call, with their shard names.
+        skips: The cancel calls of this step for ids that are not jobs, each with its reply. `ScheduleModel` checks this
+            list and the next two.
+        occurrence_waits: The unknown ids that callers started to await in this step. They should belong to future jobs
+            of periodic tasks.
+        occurrence_answers: The replies in this step about future jobs of periodic tasks.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class ReplyModel:
         }
 
     def begin_step(self, step: TraceStep) -> None:
-        """Reset the per-step state, and collect the jobs that the step added."""
+        """Prepare to check a new simulation step: clear the data of the previous step, and collect the added jobs."""
         self.skips, self.occurrence_waits, self.occurrence_answers = [], [], []
         self.unexplained_puts.clear()
         self._answered_queries.clear()
@@ -106,7 +107,7 @@ class ReplyModel:
     def on_call(
         self, caller: Caller, call: Call | AbandonRequest, answers: dict[Caller, list[Answer]], step: TraceStep
     ) -> None:
-        """Check one call, and remove its immediate reply from `answers`, the replies of this step."""
+        """Check one call. If the node answered it immediately, remove that reply from `answers`."""
         if isinstance(call, AbandonRequest):
             self._state.waiters.pop(caller, None)
             return
@@ -130,7 +131,7 @@ class ReplyModel:
             self._query_deadlines[caller] = step.now_ms + self._answer_ms
             self._coverage["cluster-wide query"] += 1
         elif immediate is None:
-            raise InvariantViolation(f"P7: no reply to {format_value(call)} from {format_value(caller)}")
+            raise InvariantViolation(f"P7: the call {format_value(call)} by {format_value(caller)} got no reply")
 
     def check_query_deadlines(self, step: TraceStep) -> None:
         """Check that every cluster-wide query is answered by its deadline, even if members do not respond."""
@@ -183,7 +184,7 @@ class ReplyModel:
         if new and (
             spec is None or (self.is_leaving and not isinstance(caller, int)) or not self._is_valid_enqueue(call)
         ):
-            raise InvariantViolation(f"P7: {format_value(call)} must not be accepted", *new)
+            raise InvariantViolation(f"P7: the node accepted {format_value(call)}, which it must refuse", *new)
         for job in params:
             if job in new:
                 assert spec is not None
@@ -197,7 +198,7 @@ class ReplyModel:
 
     def _create_job(self, job: JobId, call: Enqueue, spec: TaskSpec, params: bytes, step: TraceStep) -> None:
         if self._state.must_be_known(job, step.now_ms):
-            raise InvariantViolation("P2: a known id created a second job", job)
+            raise InvariantViolation("P2: a second job was created with an id that is still in use", job)
         shard_names = self.unexplained_puts[job]
         created = ModelJob(
             job,
@@ -225,10 +226,10 @@ class ReplyModel:
         new = [job for job in params if not state.must_be_known(job, now_ms)]
         periodic = spec is not None and spec.frequency_ms > 0
         if params and not new and reason not in _INVALID_CALL_REFUSALS and not periodic:
-            raise InvariantViolation(f"P7: an existing job was refused as {reason.value}", *params)
+            raise InvariantViolation(f"P7: enqueuing an existing job again was refused as {reason.value}", *params)
         taken = [job for job in params if job in self.unexplained_puts]
         if taken:
-            raise InvariantViolation(f"P7: a job was refused as {reason.value} but stored", *taken)
+            raise InvariantViolation(f"P7: a job was refused as {reason.value} but was still stored", *taken)
         size = sum(len(params[job]) for job in new) + len(new) * carried_size(call.carried)
         is_invalid = not self._is_valid_enqueue(call) or (periodic and not _is_valid_periodic_enqueue(call))
         is_valid = {
@@ -254,7 +255,7 @@ class ReplyModel:
         job = self._state.jobs.get(call.job)
         if job is None or not self._state.is_present(call.job):
             if not isinstance(answer, ActionResult):
-                raise InvariantViolation(f"P7: cancel got the wrong reply {format_value(answer)}", call.job)
+                raise InvariantViolation(f"P7: a cancel call got the wrong reply {format_value(answer)}", call.job)
             self.skips.append((call.job, answer.done))
         elif job.state in (JobState.ASSIGNED, JobState.BROADCAST):
             if answer is None:
@@ -264,7 +265,7 @@ class ReplyModel:
             self._request_stop(job, step)
         elif answer != ActionResult(job.state is JobState.READY):
             raise InvariantViolation(
-                f"P7: cancel of {format_value(job)} got the wrong reply {format_value(answer)}", call.job
+                f"P7: cancelling {format_value(job)} got the wrong reply {format_value(answer)}", call.job
             )
         elif job.state is JobState.READY:
             self._coverage["cancel: waiting"] += 1
@@ -272,7 +273,11 @@ class ReplyModel:
             self._state.finish(job, CANCELLED, step.now_ms)
 
     def _request_stop(self, job: ModelJob, step: TraceStep) -> None:
-        """Cancel an assigned job or a broadcast: ready child jobs end now, and runs must be asked to stop."""
+        """Update the model for the cancellation of an assigned job or a broadcast.
+
+        Child jobs that are not assigned yet finish immediately. The engine must ask the executor to stop all other
+        jobs.
+        """
         job.cancel_requested = True
         if job.state is JobState.BROADCAST:
             self._coverage["cancel: broadcast"] += 1
@@ -284,7 +289,7 @@ class ReplyModel:
             return
         self._coverage["cancel: assigned"] += 1
         if not any(isinstance(effect, Stop) and effect.job == job.job for effect in step.effects):
-            raise InvariantViolation("the executor was not asked to stop a cancelled run", job.job)
+            raise InvariantViolation("the executor was not asked to stop a cancelled job", job.job)
 
     def _on_retry(self, caller: Caller, call: RetryDeadLetter, answer: Answer | None, step: TraceStep) -> None:
         self._check_dead(call.job, answer)
@@ -305,7 +310,7 @@ class ReplyModel:
             is_valid = answer == ActionResult(known.state is JobState.DEAD)
         if not is_valid:
             raise InvariantViolation(
-                f"P7: retry or discard of {format_value(known)} got the wrong reply {format_value(answer)}", job
+                f"P7: retrying or discarding {format_value(known)} got the wrong reply {format_value(answer)}", job
             )
 
     def _on_await(self, caller: Caller, call: AwaitResult, answer: Answer | None, step: TraceStep) -> None:
@@ -322,7 +327,7 @@ class ReplyModel:
                 raise InvariantViolation("P7: a job or its stored result was reported as unknown", call.job)
             self._coverage["result forgotten"] += job is not None
         elif job is None or job.outcome is None or answer != state.ended_answer(job):
-            raise InvariantViolation(f"P7: wrong result: {format_value(answer)}", call.job)
+            raise InvariantViolation(f"P7: a caller received the wrong job result {format_value(answer)}", call.job)
 
     def _check_too_many(self, caller: Caller, answer: Answer) -> None:
         waiters = self._state.waiters
@@ -330,12 +335,12 @@ class ReplyModel:
         full = len(waiters) >= self._limits.waiters_max_count
         if not full or not isinstance(answer, Refused) or answer.reason is not Refusal.QUEUE_FULL:
             raise InvariantViolation(
-                f"P7: a wait was refused with {format_value(answer)}, but there are only {len(waiters)} waiters"
+                f"P7: a call that waits for a job got {format_value(answer)}, but only {len(waiters)} calls are waiting"
             )
         self._coverage["too many waiters"] += 1
 
     def check(self, answers: dict[Caller, list[Answer]]) -> None:
-        """Check that the waiters of the jobs that finished in this step got their replies, and no other caller did."""
+        """Check that exactly those callers got a reply in this step whose jobs or queries have finished."""
         state = self._state
         for caller, owed in state.owed_replies:
             replies = answers.get(caller)

@@ -28,16 +28,16 @@ _COUNTER_OF = {Status.SUCCEEDED: "succeeded", Status.CANCELLED: "cancelled"}
 
 @dataclass(slots=True)
 class ModelJob:
-    """The expected state of one job.
+    """The state that the model expects one job to have.
 
     Attributes:
         not_before_us: The time on the node's clock before which the job must not start.
         shard_name: The shard that holds the job. Each shard has its own size limits.
         number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
         state: The job's state. READY includes delayed jobs, and ASSIGNED includes running jobs.
-        started: Whether the executor has reported the start of the current run.
+        started: Whether the executor has reported that the current attempt has started.
         open_children: For a broadcast, the unfinished child jobs and their members.
-        children: For a broadcast that has fanned out, the outcome on each member that has finished.
+        children: For a broadcast that has created its child jobs, the outcome on each member that has finished.
     """
 
     job: JobId
@@ -100,14 +100,14 @@ class ModelState:
         self._keyed_ends_ms: dict[str, list[int]] = {}
 
     def begin_step(self) -> None:
-        """Reset the per-step attributes."""
+        """Clear the attributes that describe only the current simulation step."""
         self.finished, self.owed_replies, self.displaced = [], [], []
         self.touched.clear()
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def is_present(self, job: JobId) -> bool:
-        """Return whether the job is live or a dead letter."""
+        """Return whether the job is unfinished or is a dead letter."""
         known = self.jobs.get(job)
         return known is not None and known.state is not JobState.ABSENT
 
@@ -121,7 +121,7 @@ class ModelState:
     def may_be_known(self, job: JobId) -> bool:
         """Return whether the engine may treat another enqueue call with this id as a duplicate.
 
-        The engine forgets expired ids only during a tick.
+        The engine forgets expired ids only when its timer fires, so it may remember an id for longer than required.
         """
         known = self.jobs.get(job)
         if known is None or self.is_present(job):
@@ -145,7 +145,7 @@ class ModelState:
         return any(awaited == job for awaited, _ in self.waiters.values())
 
     def ended_answer(self, job: ModelJob) -> JobResult:
-        """Return the reply that the waiters of a finished job must receive."""
+        """Return the reply that callers who wait for this finished job must receive."""
         assert job.outcome is not None
         if job.children is None:
             return JobResult(job.job, job.outcome)
@@ -161,7 +161,7 @@ class ModelState:
     # --- state transitions --------------------------------------------------------------------------------------------
 
     def add(self, job: ModelJob) -> None:
-        """Add a live job."""
+        """Add an unfinished job to the model."""
         self.jobs[job.job] = self.live[job.job] = job
         self.bytes += job.size
         self.touched[job.job] = None
@@ -174,7 +174,7 @@ class ModelState:
         self.touched[job.job] = None
 
     def requeue(self, job: ModelJob, not_before_us: int, *, counted: bool) -> None:
-        """Return a job to the queue for a retry if `counted` is true, or else for a snooze."""
+        """Put a job back in the queue. `counted` is true for a retry and false for a snooze."""
         job.state, job.started, job.not_before_us = JobState.READY, False, not_before_us
         job.tries += counted
         self.assigned_count -= 1
@@ -204,7 +204,7 @@ class ModelState:
         self.touched[job] = None
 
     def revive(self, job: ModelJob) -> None:
-        """Turn a dead letter into a live job. It no longer counts as a child job or an occurrence."""
+        """Put a dead letter back in the queue. The job no longer belongs to its broadcast or schedule."""
         del self.dead[job.job]
         job.state, job.tries, job.parent, job.not_before_us = JobState.READY, 0, NO_JOB, 0
         job.cancel_requested, job.started, job.revived = False, False, True
@@ -212,7 +212,7 @@ class ModelState:
         self._coverage["revived"] += 1
 
     def fan_out(self, job: ModelJob, members: list[Incarnation], skipped: list[Incarnation], now_ms: int) -> None:
-        """Create one child job of a broadcast for each member."""
+        """Start a broadcast by creating one child job for each member."""
         job.state, job.children = JobState.BROADCAST, dict.fromkeys(skipped, _SKIPPED)
         self.touched[job.job] = None
         for member in members:
@@ -224,7 +224,7 @@ class ModelState:
         self._finish_if_complete(job, now_ms)
 
     def set_incarnation(self, incarnation: Incarnation) -> None:
-        """Move all unfinished child jobs to the node's new incarnation after a rejoin."""
+        """Assign the unfinished child jobs of all broadcasts to the new incarnation of a node that has rejoined."""
         for job in self.live.values():
             job.open_children = dict.fromkeys(job.open_children, incarnation)
 

@@ -1,4 +1,4 @@
-"""The timer that ticks a simulated engine at its deadline, or occasionally a little early, late or twice."""
+"""The timer that calls a simulated engine's `tick` at its deadline, or occasionally a little early, late or twice."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ _RESENDS_MAX_COUNT = 3
 
 
 class SimCallTarget(Protocol):
-    """A simulated node, as code in its own process sees it."""
+    """The interface of a simulated node that application code in the same process uses."""
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call. The reply arrives through `SimLocalCaller.on_reply`."""
@@ -96,7 +96,7 @@ class SimLocalCaller:
         return ref
 
     def ids(self) -> IdSource:
-        """Return the source of this caller's job ids."""
+        """Return the generator of this caller's job ids."""
         return self._ids
 
     def on_reply(self, ref: int, answer: Answer) -> None:
@@ -130,8 +130,8 @@ class SimClient:
     """A simulated program that is not a member and calls a node over the network.
 
     Args:
-        endpoints: The endpoints that the client may connect to. After repeated timeouts it may switch to another. It
-            then drops its pending requests, because the previous node may have accepted them.
+        endpoints: The endpoints that the client may connect to. After repeated timeouts the client may switch to
+            another endpoint. It then drops its pending requests, because the previous node may have accepted them.
 
     Attributes:
         address: The client's own address, at which no process listens.
@@ -198,14 +198,14 @@ class SimClient:
             self._send([Hello()])
 
     def _disconnect(self) -> None:
-        """Close the connection and forget the peer, which may be gone."""
+        """Close the connection, and forget which node was at the other end, because that node may have exited."""
         self._peer = None
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
     def _forget_peer(self) -> None:
-        """Forget the peer, which may be gone. Later frames are addressed to any node at the endpoint."""
+        """Forget which node is at the endpoint, because it may have exited. Later frames name no receiver."""
         self._peer = None
 
     def _send(self, messages: list[Message]) -> None:
@@ -215,10 +215,10 @@ class SimClient:
             )
 
     def _may_send(self, message: Message) -> bool:
-        """Return whether a message may be sent to the current peer.
+        """Return whether this message may be sent to the node that the client is connected to.
 
-        An enqueue call goes only to a known node, and is never repeated to a different node, which might not know the
-        jobs' state yet. A real client raises `NotReached` in that case.
+        An enqueue call is sent only to a node whose identity is known. It is never repeated to a different node, which
+        might not know yet whether the jobs exist. A real client raises `NotReached` in that case.
         """
         if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
             return True
@@ -293,7 +293,7 @@ class SimClient:
                 self._switch_endpoint()
 
     def _switch_endpoint(self) -> None:
-        """Reconnect, possibly to another endpoint, because the peer may be gone."""
+        """Reconnect, possibly to another endpoint, because the current node may have exited."""
         if len(self._endpoints) > 1:
             self._endpoint = self._rng.choice(self._endpoints)
             self._pending.clear()
@@ -301,7 +301,7 @@ class SimClient:
         self._connect()
 
     def _lose_connection(self) -> None:
-        """Drop the connection, and then either reconnect later or vanish."""
+        """Drop the connection, and decide at random whether the client reconnects later or never returns."""
         self._disconnect()
         if self._rng.random() < 0.2:
             self._has_vanished, self._is_active = True, False

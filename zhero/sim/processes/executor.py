@@ -1,8 +1,8 @@
 """The simulated executor, which replaces the threads, coroutines and child processes that run jobs.
 
-No task code runs. The job's `SimTask` draws the duration and the outcome of each run. Like a real executor, this one
-queues jobs, starts as many as it has slots for, and reports starts and ends late and in batches. It sometimes repeats a
-report, which the engine must tolerate.
+No task code runs. The job's `SimTask` chooses a random duration and outcome for each attempt. Like a real executor,
+this one queues jobs and starts as many as it has worker slots for. It reports started and finished jobs late and in
+batches. It sometimes repeats a report, which the engine must tolerate.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from ..workload import SimTask
 CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
 RunCallback = Callable[[Run, RunReport | None], None]
-"""A callback that receives a run and None when the run starts, and the run and its report when it ends."""
+"""A callback for when a job starts or finishes running. Its second argument is None at first, and then the report."""
 
 
 class SimExecutor:
     """The simulated executor of one node.
 
     Args:
-        wake: Requests a loop iteration, in which the node collects the reports.
+        wake: Requests a loop iteration, in which the node collects the executor's reports.
         slots: The number of jobs that run concurrently.
-        window: The number of additional jobs that are prefetched.
-        on_run: Called when a run actually starts, and again when it ends.
+        window: The number of additional jobs that the executor accepts in advance.
+        on_run: Called when a job actually starts running, and again when it finishes.
     """
 
     def __init__(
@@ -67,17 +67,17 @@ class SimExecutor:
         return len(self._running) >= self.slots
 
     def submit(self, runs: list[Run]) -> None:
-        """Start the runs now, or as soon as slots are free."""
+        """Start the jobs now, or as soon as worker slots are free."""
         self._queued.extend(runs)
         self._fill_slots()
 
     def stop_starting(self) -> None:
-        """Drop the queued runs, which will run elsewhere because the node has left."""
+        """Drop the queued jobs. This node has left the cluster, so they will run elsewhere."""
         self._queued.clear()
         self.unreported = {report.job for report in self._finished}
 
     def stop(self, job: JobId, *, requeue: bool = False) -> bool:
-        """Stop a run, and return false if it cannot be interrupted. Its end is reported in either case."""
+        """Stop a job, and return False if it cannot be interrupted. In both cases it is later reported as finished."""
         for run in self._queued:
             if run.job == job:
                 self._queued.remove(run)
@@ -97,7 +97,7 @@ class SimExecutor:
         return True
 
     def cannot_interrupt(self, job: JobId) -> bool:
-        """Whether the job is running in the manner of a thread."""
+        """Return whether the job is running and cannot be interrupted, like a job in a real thread."""
         run = self._running.get(job)
         return run is not None and not self._sim_tasks[run.header.task].stoppable
 
@@ -108,7 +108,7 @@ class SimExecutor:
         self._wake()
 
     def report_again(self, *reports: RunReport) -> None:
-        """Queue reports for the engine, typically duplicates of earlier ones."""
+        """Queue reports of finished jobs for the engine. They are typically duplicates of earlier reports."""
         self._finished.extend(reports)
         self._wake()
 
@@ -117,7 +117,7 @@ class SimExecutor:
         return started
 
     def take_finished(self) -> list[RunReport]:
-        """Return the reports queued since the last call, sometimes with a duplicate added."""
+        """Return the reports of the jobs that finished since the last call. Sometimes add a duplicate report."""
         finished, self._finished = self._finished, []
         if finished and self._reported and self._rng.random() < 0.05:
             finished.insert(self._rng.randint(0, len(finished)), self._rng.choice(self._reported))
@@ -132,7 +132,7 @@ class SimExecutor:
 
     def _start_run(self, run: Run) -> None:
         if run.job in self._running:
-            raise InvariantViolation("P2: one executor has two concurrent runs of the job", run.job)
+            raise InvariantViolation("P2: one executor is running the same job twice at once", run.job)
         self._running[run.job] = run
         self._started.append(run.job)
         self.on_run(run, None)

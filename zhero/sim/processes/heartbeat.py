@@ -24,7 +24,7 @@ _JITTER_US = 20_000
 
 
 class SimHeartbeatSource(Protocol):
-    """A simulated node, as its heartbeat thread sees it."""
+    """The interface of a simulated node that its heartbeat thread uses."""
 
     @property
     def has_exited(self) -> bool: ...

@@ -23,7 +23,7 @@ class SimLoop:
     """The event loop of one simulated node.
 
     Args:
-        tick: Ticks the engine. The loop sometimes calls it first after a stall, because time has passed.
+        tick: Makes the engine process its timeouts. After a stall, the loop sometimes calls this before anything else.
 
     Attributes:
         last_run_at_us: The time of the last loop iteration.
@@ -58,7 +58,7 @@ class SimLoop:
             self._waiting.append(action)
 
     def defer_heartbeat(self, action: Callable[[], None]) -> None:
-        """Queue the handling of a heartbeat during a stall, unless too many are already queued."""
+        """Queue a received heartbeat while the event loop is stalled. Drop it if too many are already queued."""
         if self._waiting_heartbeats_count < HEARTBEATS_MAX_COUNT:
             self._waiting_heartbeats_count += 1
             self.submit(action)
@@ -78,7 +78,7 @@ class SimLoop:
     # --- stalls -------------------------------------------------------------------------------------------------------
 
     def pause(self, duration_ms: int) -> None:
-        """Pause the whole process for `duration_ms`."""
+        """Suspend the whole process, including its heartbeats, for `duration_ms`."""
         simulation = self._simulation
         simulation.coverage["pause"] += 1
         self._paused_until_us = max(self._paused_until_us, simulation.now_us + duration_ms * 1000)
@@ -93,7 +93,7 @@ class SimLoop:
         simulation.call_later(duration_ms * 1000, self._resume)
 
     def wake_up(self) -> None:
-        """End any pause or block immediately."""
+        """Resume the process immediately if it is suspended or its event loop is blocked."""
         self._record_stall()
         self._paused_until_us = self._blocked_until_us = self._simulation.now_us - 1
         self._resume()
@@ -115,7 +115,7 @@ class SimLoop:
 
     @property
     def appears_dead(self) -> bool:
-        """Whether the process is paused, or has been blocked long enough to be declared dead."""
+        """Whether peers may declare the node dead: it is suspended, or its event loop has been blocked for too long."""
         return self.is_paused or (self.is_blocked and self._simulation.now_us - self.last_run_at_us >= _STUCK_US)
 
     def ran_between(self, from_us: int, until_us: int) -> bool:

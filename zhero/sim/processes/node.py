@@ -1,9 +1,10 @@
 """A simulated node: a real engine with a simulated executor, sockets, journal and heartbeat thread.
 
-Each input to the engine becomes a `TraceStep`, which every checker inspects before its effects are executed. Inputs
-arrive as late and as irregularly as the engine's contract allows: executor reports come in batches, and ticks come
-early, late or twice. The node's `SimLoop` holds inputs back while the process is stalled. The process can crash at any
-time, even between two effects of one input.
+An *input* is anything that is passed to the engine, such as a frame, a call or a timer tick. Each input becomes a
+`TraceStep`, which every checker inspects before its effects are executed. Inputs arrive as late and as irregularly as
+the engine's contract allows: executor reports come in batches, and ticks come early, late or twice. The node's
+`SimLoop` queues inputs while the process is stalled. The process can crash at any time, even between two effects of one
+input.
 """
 
 from __future__ import annotations
@@ -65,12 +66,12 @@ from .observed import ObservedState
 from .sockets import SimSockets
 
 STEPS_MAX_COUNT = 400_000
-"""The maximum number of steps in a simulation. More steps mean that the nodes never become idle."""
+"""The maximum number of calls into the engines in one simulation. More calls mean that the nodes never become idle."""
 _EXIT_DELAY_MAX_US = 300_000
 _CHECK_EVERY = 16
 _MORE_SHARE = 0.25
 _DISK_FAILURE_CALL_REF = -1
-"""The reference of the `Leave` call that a node makes when its disk has failed."""
+"""The reference number of the `Leave` call with which a node shuts itself down when its disk has failed."""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
 
 
@@ -78,11 +79,11 @@ class SimObserver(Protocol):
     """An observer of the activity of all nodes."""
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check one step of a node."""
+        """Check one call into a node's engine, and the effects of that call."""
         ...
 
     def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
-        """Handle the start of a run if `report` is None, or else its end."""
+        """Handle a job that has started running (if `report` is None) or has finished running."""
         ...
 
     def on_written(self, node: SimNode, persists: list[Persist]) -> None:
@@ -109,13 +110,13 @@ class SimEnvironment(Protocol):
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation has one node without a disk, whose every step a model can predict."""
+        """Whether the simulation has a single node without a disk. Only such a node is compared with the model."""
         ...
 
     def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
 
     def wall_clock_ms(self, address: str) -> int | None:
-        """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
+        """Return the wall clock at an address in ms since the epoch, or None if wall clocks are not simulated."""
         ...
 
 
@@ -236,7 +237,7 @@ class SimNode:
             nonlocal last
             if self._step is None or number != last + 1:
                 raise InvariantViolation(
-                    f"entry {number} of shard {log.name} unexpectedly follows {last}, in step {self._step}"
+                    f"shard {log.name} unexpectedly appended log entry {number} after {last}, in step {self._step}"
                 )
             last = number
             self._step.entries.append((log.name, entry))
@@ -296,7 +297,7 @@ class SimNode:
         return self.clock.now_ms() if wall_ms is None else wall_ms
 
     def _sync_wall_clock(self) -> None:
-        """Report the wall clock offset to the engine if the offset has changed."""
+        """Report the difference between the wall clock and the engine's clock to the engine, if it has changed."""
         wall_ms = self._simulation.wall_clock_ms(self.address)
         if wall_ms is not None and abs(wall_ms - self.clock.now_ms() - self._wall_offset_ms) >= WALL_CLOCK_STEP_MS:
             self._wall_offset_ms = wall_offset_ms = wall_ms - self.clock.now_ms()
@@ -329,12 +330,12 @@ class SimNode:
         self._submit_input("give_up", ref, action)
 
     def receive(self, frame: Frame) -> None:
-        """Handle an incoming frame. Sometimes announce more input, so that the engine batches its work."""
+        """Pass an incoming frame to the engine. Sometimes indicate that more frames follow, to exercise batching."""
         more = bool(frame.reliable) and not frame.messages and self._simulation.rng.random() < _MORE_SHARE
         self._submit_input("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
     def receive_heartbeat(self, frame: Frame) -> None:
-        """Handle an incoming heartbeat. While the loop is stalled, only a limited number are queued."""
+        """Pass an incoming heartbeat to the engine. While the event loop is stalled, queue a limited number of them."""
         if self.loop.is_running:
             more = self._simulation.rng.random() < _MORE_SHARE
             self._run_step("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
@@ -361,7 +362,7 @@ class SimNode:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def wake_up(self) -> None:
-        """End any pause or blocked loop, and cancel a pending crash."""
+        """Resume the process if it is suspended or blocked, and cancel a crash that is about to be injected."""
         self._effects_left = None
         self.loop.wake_up()
 
@@ -385,14 +386,14 @@ class SimNode:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the process is paused, so that even its connections and heartbeats are inactive."""
+        """Whether the whole process is suspended, so that even its connections and heartbeats are inactive."""
         return self.loop.is_paused
 
     # --- heartbeats ---------------------------------------------------------------------------------------------------
 
     @property
     def heartbeat_interval_us(self) -> int:
-        """The interval between heartbeats, in true time."""
+        """The interval between heartbeats in simulation time, which allows for the drift of the node's clock."""
         return self.engine.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
@@ -414,7 +415,10 @@ class SimNode:
             self._simulation.call_later(delay_us, lambda: self.loop.submit(self._report_to_engine))
 
     def _report_to_engine(self) -> None:
-        """Run the engine's pending work, then report the executor's starts, ends and capacity to it."""
+        """Let the engine do its pending work.
+
+        Then report the started jobs, finished jobs and executor capacity to it.
+        """
         self._report_is_due = False
         if self.engine.has_more:
             self._run_step("settle", None, self.engine.process_pending)
@@ -433,9 +437,9 @@ class SimNode:
             )
 
     def _tick(self) -> None:
-        """Tick the engine, and tick again while its next deadline is already due.
+        """Let the engine process its timeouts, and repeat while its next deadline is already due.
 
-        Three ticks must be enough. In the worst case a node restarts alone and recovers its own shard, then the
+        Three repetitions must be enough. In the worst case a node restarts alone and recovers its own shard, then the
         replicas of other shards, and then the jobs that are due.
         """
         deadline_ms: int | None = None
@@ -445,7 +449,7 @@ class SimNode:
             deadline_ms = self.engine.deadline_ms()
             if deadline_ms is None or deadline_ms > self.clock.now_ms() or self.has_exited:
                 return
-        raise InvariantViolation(f"the deadline is still in the past after a tick: {deadline_ms}")
+        raise InvariantViolation(f"the engine's deadline is still in the past after three ticks: {deadline_ms}")
 
     # --- one input ------------------------------------------------------------------------------------------------
 
@@ -456,7 +460,7 @@ class SimNode:
         action: Callable[[int], list[Effect]],
         calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
-        """Queue an external input, which becomes a step when the event loop runs."""
+        """Submit a call into the engine to the simulated event loop, which delays the call while it is stalled."""
         self.loop.submit(lambda: self._run_step(method, argument, action, calls))
 
     def _run_step(
@@ -526,7 +530,10 @@ class SimNode:
         return calls
 
     def _defer_enqueues(self, step: TraceStep) -> None:
-        """Move enqueue calls made before the node joined to the step in which it joins or starts to leave."""
+        """Move the enqueue calls that arrive before the node has joined the cluster to a later `TraceStep`.
+
+        The model expects these calls in the step in which the node joins or starts to leave.
+        """
         leaves = any(isinstance(call, Leave) for _, call in step.calls)
         if not step.joins_now and not leaves:
             self._deferred_calls += [(caller, call) for caller, call in step.calls if isinstance(call, Enqueue)]
@@ -537,7 +544,7 @@ class SimNode:
         self._deferred_calls = []
 
     def _run_checkers(self, step: TraceStep) -> None:
-        """Run the checkers on a step. Most network steps that involve no job skip the per-node checkers."""
+        """Run the checkers on one engine call. The per-node checkers skip most network events that involve no job."""
         if step.method not in _NETWORK_INPUTS or step.is_about_jobs:
             for checker in self.checkers:
                 checker.after_step(step)
@@ -592,4 +599,4 @@ class SimNode:
 
 
 def _reject_unexpected_reply(ref: int, answer: Answer) -> None:
-    raise InvariantViolation(f"received a reply to call {ref}, but the node has no local caller")
+    raise InvariantViolation(f"the engine replied to local call {ref}, but the node has no local caller")

@@ -1,4 +1,4 @@
-"""The state of one process that can be read directly from its steps: tasks, capacity and shutdown progress.
+"""The state of one process as seen from the calls into its engine: its tasks, capacity and shutdown progress.
 
 The simulation and the cluster checkers use this state. A single node's `JobModel` tracks similar values separately,
 because it needs to update them in the middle of a step.
@@ -16,12 +16,12 @@ from ..trace import TraceStep
 
 
 class ObservedState:
-    """The observed state of one process. Timestamps are in true microseconds.
+    """The observed state of one process. Timestamps are microseconds since the simulation started.
 
     Attributes:
         specs: The node's task definitions, by name.
         changed_at_us: The last time that the definitions changed, or that the capacity changed to or from zero.
-        capacity: The number of jobs that the executor is willing to hold.
+        capacity: The number of jobs that the executor accepts.
         is_leaving: Whether the node was asked to shut down.
         has_left: Whether the node has reported that its shutdown is complete.
         left_at_us: The time of that report.
@@ -46,7 +46,7 @@ class ObservedState:
         self._coverage = coverage
 
     def after_step(self, step: TraceStep) -> None:
-        """Update the state from one step."""
+        """Update the observed state from one call into the engine and its effects."""
         if step.method == "define":
             self.specs = {spec.name: spec for spec in step.argument}
             self.changed_at_us = step.at_us

@@ -17,7 +17,7 @@ _JOIN_CHANNEL_US = (3_000_000, 8_000_000)
 
 
 class SimSocketOwner(SimProcess, Protocol):
-    """A simulated node, as its sockets see it."""
+    """The interface of a simulated node that its sockets use."""
 
     def receive_heartbeat(self, frame: Frame) -> None:
         """Handle an incoming heartbeat."""
@@ -67,7 +67,10 @@ class SimSockets:
             )
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Close the channel to an incarnation, and the subscription if no other incarnation shares it."""
+        """Close the connection to a member.
+
+        Unsubscribe from its heartbeats, unless another member has that endpoint.
+        """
         member = self._members.pop(incarnation, None)
         if member is None:
             return
