@@ -1,4 +1,6 @@
-"""The demo's command line, `python -m zhero.demo`: run the jobs on three nodes and in a plain loop, then compare.
+"""The demo's command line, `python -m zhero.demo`.
+
+It analyzes source files on three nodes, repeats the work in an ordinary `for` loop, and compares the results.
 
 | exit code | meaning |
 |---|---|

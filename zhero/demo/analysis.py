@@ -25,21 +25,21 @@ from typing import TypedDict
 
 SOURCES_MAX_COUNT = 1_800
 MOST_BRANCHING_COUNT = 10
-"""The length of the ranking of functions by branches. Each file keeps this many, so the merged ranking is exact."""
+"""The number of functions in the ranking by branch count. Each file reports this many, so the ranking is exact."""
 
 SKIPPED_FOLDERS = frozenset(("site-packages", "dist-packages", "__pycache__"))
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _BRANCH_NODES = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.IfExp, ast.ExceptHandler, ast.match_case)
 _LEAVES = (ast.Name, ast.Constant, ast.expr_context, ast.operator, ast.cmpop)
-"""AST node types that contain nothing to count. They make up more than half of all nodes."""
+"""AST node types that the analysis skips, since they contain nothing to count. Over half of all nodes have them."""
 
 
 class FileCounts(TypedDict):
-    """The counts for one file.
+    """The numbers of bytes, lines, functions, classes and branches in one source file.
 
     Attributes:
-        most_branching: The branch count, qualified name and line of the top functions, highest count first.
+        most_branching: The branch count, qualified name and line of the functions with the most branches, in order.
         problem: Why the file could not be read or parsed, or None. If set, the counts that need parsing are 0.
     """
 
@@ -53,11 +53,11 @@ class FileCounts(TypedDict):
 
 
 class TotalCounts(TypedDict):
-    """The merged counts for all files.
+    """The total numbers of bytes, lines, functions, classes and branches in all source files.
 
     Attributes:
-        not_parsed: The path and error of each file that did not parse, sorted by path.
-        most_branching: The branch count, path, qualified name and line of the top functions, highest count first.
+        not_parsed: The path and error of each file that could not be parsed, sorted by path.
+        most_branching: The branch count, path, qualified name and line of the functions with the most branches.
     """
 
     files: int
@@ -156,7 +156,7 @@ def _unparsed_counts(source: bytes, error: Exception) -> FileCounts:
 
 
 def _walk(tree: ast.Module) -> _WalkResult:
-    """Count the classes and the branches per function. Use an explicit stack, because trees can be very deep."""
+    """Count the module's classes, and the branches of each function. Avoid recursion, since trees can be very deep."""
     module = _FunctionScope("", 0)
     found = _WalkResult([module])
     stack: list[tuple[ast.AST, _FunctionScope, str]] = [(tree, module, "")]

@@ -1,10 +1,12 @@
-"""Evaluates a demo run by comparing the accepted jobs, the results, the run log and the plain loop.
+"""Evaluates the demo by comparing the accepted jobs, their results, the log of job runs, and reference results.
+
+The reference results come from the *plain loop*, which analyzes the same files without zhero.
 
 - *done*: Accepted jobs that returned a result.
 - *lost*: Accepted jobs that returned no result, for any reason.
-- *repeated*: Runs beyond the first for each file. Delivery is at least once, so a kill may repeat the jobs that the
-  node was running or had finished but not yet reported. No other repeat is allowed.
-- *equal*: Whether the cluster's results match those of the plain loop exactly, with none missing or extra.
+- *repeated*: Runs beyond the first for each file. Delivery is at least once, so killing a node may repeat the jobs that
+  it was running, or had finished but not yet reported. No other job may be repeated.
+- *equal*: Whether the cluster's results match the reference results exactly, with no result missing or extra.
 """
 
 from __future__ import annotations
@@ -20,12 +22,12 @@ from .run_log import DELAYED, PERIODIC, STARTED, LoggedRun, RunLogEntry, collect
 NAMED_MAX_COUNT = 5
 """The maximum number of files that a problem message names."""
 DELAYED_JOB_LABEL = "the delayed job"
-"""The label of the delayed job in a list of files."""
+"""The text that stands for the delayed job in messages that otherwise identify jobs by their file."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeKill:
-    """The kill of one node with SIGKILL. `at_s` is on the same clock as the run log."""
+    """A record that a node was killed with SIGKILL. `at_s` is a `time.monotonic` time."""
 
     node: str
     at_s: float
@@ -33,12 +35,12 @@ class NodeKill:
 
 @dataclass(frozen=True, slots=True)
 class KillImpact:
-    """The work that one kill interrupted.
+    """The jobs that were interrupted when one node was killed.
 
     Attributes:
         node: The name of the killed node.
-        running: The number of runs that the node had started and not finished.
-        unreported: The number of runs that the node had finished but not reported, and that therefore ran again.
+        running: The number of jobs that the node had started and not finished.
+        unreported: The number of jobs that the node had finished but not reported, and that therefore ran again.
         elsewhere_s: The time from the kill until the first of these jobs started on another node, or None if none did.
     """
 
@@ -83,9 +85,10 @@ class DemoEvaluation:
 
     @property
     def counts_line(self) -> str:
-        """The second-to-last output line, for scripts.
+        """The demo's second-to-last output line, which gives the job counts in a form that scripts can read.
 
-        `running` and `untold` (unreported) are summed over all kills, and together they bound `repeated`.
+        `running` and `untold` (finished but unreported) are summed over all killed nodes. Their sum is an upper bound
+        for `repeated`.
         """
         running, unreported = (
             sum(item.running for item in self.interrupted),
@@ -95,12 +98,12 @@ class DemoEvaluation:
 
     @property
     def result_line(self) -> str:
-        """The last output line, for scripts."""
+        """The demo's last output line, which gives the overall result in a form that scripts can read."""
         return f"lost={self.lost} equal={'yes' if self.equal else 'no'} nodes={self.nodes} killed={self.killed}"
 
 
 def measure_impact(kill: NodeKill, runs: Sequence[LoggedRun]) -> KillImpact:
-    """Count the runs that a kill interrupted, and measure how soon they ran again."""
+    """Count the jobs that were interrupted when a node was killed, and measure how soon they ran again."""
     runs_on_victim = {run.path: run for run in runs if run.node == kill.node}
     reruns = [
         run for run in runs if run.path in runs_on_victim and run.node != kill.node and run.started_s >= kill.at_s
@@ -124,15 +127,15 @@ def evaluate(
     nodes: int,
     known_problems: Sequence[str] = (),
 ) -> DemoEvaluation:
-    """Compare the cluster's results with the accepted jobs, the run log and the plain loop.
+    """Check the cluster's results for lost, repeated and wrong jobs.
 
     Args:
         accepted: The file of each accepted job.
         results: The counts that the cluster returned, keyed by file.
         has_delayed_result: Whether the cluster returned the result of the delayed job.
-        entries: The contents of the run log.
-        reference: The counts from the plain loop, keyed by file.
-        kills: The kills, in order.
+        entries: The contents of the run log, in which each job records when it starts and finishes.
+        reference: The counts that were computed without zhero, keyed by file.
+        kills: The nodes that were killed, in order.
         nodes: The number of members at the end.
         known_problems: Messages about problems that were detected earlier.
     """
@@ -165,12 +168,12 @@ def evaluate(
 
 
 def _find_unexplained_repeats(ran_on: Mapping[str, Sequence[str]], killed: set[str]) -> list[str]:
-    """Return the files with more repeats than their runs on killed nodes can explain."""
+    """Return the files that were analyzed more often than the killing of nodes can explain."""
     return [path for path, nodes in ran_on.items() if len(nodes) > 1 + sum(node in killed for node in nodes)]
 
 
 def count_runs_by_node(entries: Sequence[RunLogEntry]) -> dict[str, int]:
-    """Return the number of analyses that each node started, highest first."""
+    """Return how many file analysis jobs each node started, with the highest count first."""
     counts: defaultdict[str, int] = defaultdict(int)
     for item in entries:
         if item.kind == STARTED:

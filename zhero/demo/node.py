@@ -24,7 +24,7 @@ import zhero
 from .tasks import TASKS, analyse
 
 LINE_MAX_BYTES = 4 * 1024 * 1024
-"""The maximum length of a line on stdin, which must hold all paths of a batch."""
+"""The maximum length of a line on stdin. One line contains the paths of all files in a batch."""
 
 
 class _StdoutHandler(logging.Handler):

@@ -5,12 +5,13 @@ results. It keeps only job ids and timestamps, so every result has to come from 
 
     at the start               start web-1 to web-3; web-1 enqueues two thirds of the files
     25 % finished              kill web-1, the primary of all jobs; start web-4
-    cluster healthy again      the owner of the delayed shard enqueues the last third
+    cluster healthy again      the owner of the delayed queue (the elected leader) enqueues the last third
     60 % finished              enqueue a delayed job; kill the owner; start web-5
     all finished               fetch each result by its job id
 
 The owner enqueues the last third so that it still has unfinished jobs when it is killed, however fast the machine is.
-Every wait has a timeout. After a timeout the script records a problem for the evaluation and continues.
+
+The script never waits without a timeout. After a timeout it records a problem for the evaluation and continues.
 """
 
 from __future__ import annotations
@@ -37,27 +38,31 @@ from .tasks import DemoMemberInfo, analyse, ring, where_am_i
 
 FIRST_NAMES = ("web-1", "web-2", "web-3")
 WORKERS = 2
-"""The workers per node: enough that a kill interrupts several runs, and few enough for a small machine."""
+"""The number of workers per node. It lets a kill interrupt several jobs, and still suits a small machine."""
 FIRST_SHARE = 2 / 3
 FIRST_KILL, SECOND_KILL = 0.25, 0.6
-"""The fraction of files that have finished at each of the two kills."""
+"""The fractions of all files that must be finished before the first node and the second node are killed."""
 DELAY_S = 4.0
-"""The delay of the delayed job, chosen so that it is due after its owner has died and another node has taken over."""
+"""The delay of the demo's delayed job. The job is due after the elected leader has been killed and replaced."""
 
 START_S = 40.0
 RECOVERY_S = 40.0
 STALL_S = 20.0
 RESULTS_S = 60.0
-"""The timeouts for the first nodes to start, for recovery after a kill, for the next file, and for all results."""
+"""The timeout for fetching all results.
+
+The three timeouts above are for the first nodes to start, for the cluster to recover after a node is killed, and for
+the next file to finish.
+"""
 BUSY_S = 2.0
-"""The maximum time to wait for a node to start a job before killing it."""
+"""How long the demo waits for a node to start a job. The demo then kills the node, even if it is idle."""
 FRESH_S = 0.01
 POLL_EVERY_S = 0.15
 READ_EVERY_S, WATCH_EVERY_S = 0.02, 0.002
 FILE_QUEUES: tuple[QueueName, ...] = ("global", "local", "processing")
-"""The queues that hold the analysis jobs. The demo's other jobs are rarely in these queues."""
+"""The queues that hold the jobs that analyze files. The demo's other jobs are rarely in these queues."""
 HEALTHY_POLLS_COUNT = 3
-"""The number of consecutive polls that must find the cluster healthy."""
+"""The number of consecutive status queries that must find the cluster healthy before the demo continues."""
 CONCURRENT_REQUESTS_COUNT = 64
 CLIENT_TIMEOUT_S = 3.0
 """The client's timeout for one reply."""
@@ -128,7 +133,7 @@ async def run_on_three_nodes(demo_input: DemoInput, screen: DemoScreen) -> DemoO
 
 
 class DemoMonitor:
-    """A monitor that polls the cluster status and the run log, and displays them."""
+    """A monitor that polls the cluster status and the log of job runs, and displays the progress."""
 
     def __init__(
         self, nodes: DemoNodes, run_log: RunLogReader, cluster: str, total: int, show: Callable[[DemoSnapshot], None]
@@ -195,16 +200,16 @@ class DemoMonitor:
         )
 
     def read_run_log(self) -> None:
-        """Read the new entries of the run log and update `finished`."""
+        """Read the new entries in the log of job runs, and add the files that were completed to `finished`."""
         self.finished.update(item.detail for item in self.run_log.read() if item.kind == FINISHED)
 
     def has_just_started(self, node: str) -> bool:
-        """Return whether a node started an analysis so recently that it is probably still running."""
+        """Return whether the node started a job so recently that the job is probably still running."""
         last = next((item for item in reversed(self.run_log.entries) if item.node == node), None)
         return last is not None and last.kind == STARTED and time.monotonic() - last.at_s < FRESH_S
 
     async def wait_until(self, condition: Callable[[], bool], within_s: float, every_s: float = READ_EVERY_S) -> bool:
-        """Wait until `condition` is true, reading the run log meanwhile. Return false on timeout."""
+        """Wait until `condition` is true, and keep reading the log of job runs meanwhile. Return False on timeout."""
         until_s = time.monotonic() + within_s
         while not condition():
             if time.monotonic() >= until_s:
@@ -216,7 +221,7 @@ class DemoMonitor:
     async def wait_until_healthy(self, within_s: float) -> bool:
         """Wait until every running node is a member, and every job has a primary and all its replicas.
 
-        Checking `degraded` is not enough, because it does not count jobs that no node has taken over yet.
+        The status field `degraded` alone does not show this, because it ignores jobs that no node has taken over yet.
 
         Returns:
             False on timeout.
@@ -258,7 +263,7 @@ async def _monitoring(monitor: DemoMonitor) -> AsyncGenerator[DemoMonitor]:
 
 
 class DemoScript:
-    """The sequence of enqueues, kills and restarts that the demo performs."""
+    """The demo's sequence of actions: it enqueues jobs, kills nodes and starts new nodes."""
 
     def __init__(self, demo_input: DemoInput, nodes: DemoNodes, monitor: DemoMonitor, screen: DemoScreen) -> None:
         self._input = demo_input
@@ -337,7 +342,8 @@ class DemoScript:
             )
         else:
             self._report_problem(
-                f"not recovered {RECOVERY_S:.0f} s after {killed} was killed: {self._monitor.snapshot().format_line()}"
+                f"the cluster has not recovered {RECOVERY_S:.0f} s after {killed} was killed: "
+                f"{self._monitor.snapshot().format_line()}"
             )
 
     def _owner(self) -> str:

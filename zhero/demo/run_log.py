@@ -33,7 +33,7 @@ class RunLogEntry(NamedTuple):
 
 
 class LoggedRun(NamedTuple):
-    """One run of an analysis. `finished_s` is None if the run log has no end for it."""
+    """One execution of a file analysis job. `finished_s` is None if the job never recorded that it finished."""
 
     node: str
     path: str
@@ -79,7 +79,7 @@ class RunLogReader:
 
 
 def collect_runs(entries: Iterable[RunLogEntry]) -> list[LoggedRun]:
-    """Pair the start and end entries into runs, in the order in which the runs started."""
+    """Match each job's start entry with its end entry, and return the resulting runs in order of their start."""
     runs: list[LoggedRun] = []
     open_runs: dict[tuple[str, str], int] = {}
     for kind, node, at_s, detail in entries:

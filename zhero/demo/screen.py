@@ -39,7 +39,7 @@ class DemoScreen(Protocol):
         ...
 
     def live(self) -> AbstractContextManager[Show]:
-        """Return a context manager that shows the cluster live and yields a function that takes each new snapshot."""
+        """Return a context manager for a live display of the cluster. It yields a function that updates the display."""
         ...
 
     def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -48,10 +48,10 @@ class DemoScreen(Protocol):
 
 
 def choose_screen(*, plain: bool) -> DemoScreen:
-    """Return the richest screen that stdout supports.
+    """Return a live terminal display if stdout is a terminal and `rich` is installed, or else plain text output.
 
     Args:
-        plain: Use plain lines even on a terminal.
+        plain: Use plain text even on a terminal.
     """
     if plain or not sys.stdout.isatty() or importlib.util.find_spec("rich") is None:
         return PlainScreen()

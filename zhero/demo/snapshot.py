@@ -80,7 +80,10 @@ class DemoSnapshot:
         return member.standing in ("alive", "suspect") and member.name not in self.killed
 
     def _format_state(self, member: MemberView) -> str:
-        """Return a member's state. For a killed node, also show what its peers believe until they declare it dead."""
+        """Return a member's state.
+
+        For a killed node that is not yet declared dead, add the state that its peers see.
+        """
         if member.name in self.killed:
             return "killed" if member.standing == "dead" else f"killed (seen {member.standing})"
         return "lagging" if member.lagging else member.standing

@@ -18,7 +18,7 @@ from .analysis import FileCounts, analyse_file
 from .run_log import DELAYED, FINISHED, PERIODIC, STARTED, append_entry
 
 RESULT_TTL_S = 900.0
-"""How long results are kept, which is longer than the demo can take."""
+"""How long job results are kept. This is longer than the demo can take."""
 PERIOD_MS = 1000
 
 
@@ -41,7 +41,7 @@ def analyse(root: str, path: str) -> FileCounts:
 
 @zhero.task(description="record each periodic occurrence", frequency=PERIOD_MS, priority=10, announce=False)
 async def make_round() -> None:
-    """Record the occurrence number in the run log, where a skipped or repeated occurrence would show."""
+    """Record this periodic job's sequence number in the run log, so that skipped or repeated jobs can be seen."""
     append_entry(PERIODIC, str(zhero.current().number))
 
 
