@@ -6,8 +6,8 @@ node refused or never received are sent to the new node. A call that was in flig
 (`_can_retry_on_other_node`); otherwise it raises `NotReached`.
 
 The network may lose any message, so an unanswered call is resent to its node with the same reference and job ids, which
-the node deduplicates. A result can take any amount of time, so the client sends `Hello` while it waits, and abandons
-the node when several in a row are unanswered.
+the node deduplicates. A job can take any amount of time to finish, so the client sends `Hello` messages to check the
+node while it waits for a result. The client abandons the node when several of these messages in a row get no reply.
 
 The connection belongs to the event loop on which the client was opened. Other threads use `ask_soon`.
 """
@@ -79,28 +79,34 @@ from .views.log import sanitize_untrusted
 NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
 """Calls that are never resent, because the reply to a repeat would differ from the first reply."""
 LONG_CALLS = (AwaitResult, CancelJob)
-"""Calls whose reply arrives only when a job finishes."""
+"""The types of *long calls*: calls whose reply arrives only when a job finishes."""
 LONG_CALL_RESEND_S = 20.0
-"""The resend interval of long calls. It is below the default `result_ttl`, so that a lost reply can be repeated."""
+"""The interval at which the client resends a call that waits for a job to finish.
+
+The interval is shorter than the default `result_ttl`, so the node still has the result if its first reply was lost.
+"""
 HELLO_INTERVAL_S = 2.0
 UNANSWERED_HELLOS_MAX = 3
 """The number of consecutive unanswered `Hello` messages after which the client abandons the node."""
 LONG_CALL_RECONNECT_S = 30.0
-"""How long a long call waits while no node replies, unless the client's timeout is longer. Covers a restart."""
+"""How long a call that waits for a job to finish keeps looking for a node while no node replies.
+
+This is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
+"""
 
 _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
 _SEARCH_PAUSE_S = 0.2
-"""Pause before the client searches for a node again."""
+"""The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
-"""The maximum size of a job's arguments for its enqueue to share a frame with others."""
+"""The size limit on a job's arguments up to which its enqueue call may share a network frame with other calls."""
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
 
 
 PORT_PROBE_DELAY_S = 0.1
-"""How long the client waits for a `Welcome` before it probes whether the port is open."""
+"""How long the client waits for a node's handshake reply (`Welcome`) before it tests whether the port is open."""
 
 
 @dataclass(slots=True)
@@ -114,7 +120,10 @@ class _InFlightCall:
 
 @dataclass(slots=True)
 class _OpenBatch:
-    """A batch that accepts enqueues with the same `batch_key` until its asyncio task starts."""
+    """A batch of enqueue calls that has not been sent yet.
+
+    Further calls with the same `batch_key` can join the batch until the asyncio task that sends it starts.
+    """
 
     key: Hashable
     batch: EnqueueBatch
@@ -149,13 +158,16 @@ def _is_small(call: Enqueue) -> bool:
 
 
 def _can_retry_on_other_node(call: Call) -> bool:
-    """Return whether a call that one node may have executed can be sent to another node."""
-    # Only ids that the caller chose are deduplicated across nodes.
+    """Return whether it is safe to send a call to another node, although the first node may have executed it."""
+    # Different nodes recognize a repeated enqueue call only if the caller chose the job's id.
     return call.keyed if isinstance(call, Enqueue) else isinstance(call, _IDEMPOTENT)
 
 
 async def _resolve_addresses(endpoint: str, timeout_s: float) -> list[str]:
-    """Resolve an endpoint to its addresses. If that fails, return the endpoint, so that the later error names it."""
+    """Resolve the host name of an endpoint, and return one endpoint for each address.
+
+    If the lookup fails, return only the original endpoint, so that the connection error that follows names it.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             return await resolve(endpoint)
@@ -183,15 +195,16 @@ class Client(Hub):
         cluster: The name of the cluster. Defaults to the cluster of the current project.
         join: The endpoints of nodes to try. Defaults to this user's nodes on this host.
         timeout: The time limit, in seconds, for finding a node and for each reply that does not wait for a job. An
-            enqueue may additionally take the setting `accept_timeout`, for replication. When its node stops, a call
-            waits this long for another node; a wait for a result waits at least 30 seconds.
+            enqueue call may take `accept_timeout` seconds longer, because it waits for replication. If the connected
+            node stops, a call waits `timeout` seconds for another node, or at least 30 seconds if the call waits for a
+            job's result.
         runtime_dir: The directory in which the nodes on this host register themselves.
         secret: The cluster's shared secret, as for `Node`. Defaults to this user's secret on this host.
         secret_file: A file that contains the secrets, one per line.
         insecure: Whether to connect without authentication and encryption.
         key_file: The file with this client's private key, in a cluster where each process has its own key.
         allow: The public keys of the cluster, for use with `key_file`.
-        middleware: Middleware that wraps each enqueue. Run hooks are ignored, because a client runs no jobs.
+        middleware: Middleware that wraps each enqueue call. Run hooks are ignored, because a client runs no jobs.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -237,9 +250,9 @@ class Client(Hub):
         # each request, and the caller or batch that waits for it
         self._request_tasks: dict[asyncio.Task[Answer], Waiter | EnqueueBatch] = {}
         self._open_batch: _OpenBatch | None = None
-        self._deferred_count = 0  # calls deferred to the next loop iteration
+        self._deferred_count = 0  # the number of calls that were deferred to the next loop iteration
         self._enqueues_in_flight = 0
-        self._unanswered_hellos = 0  # sent since the last frame was received
+        self._unanswered_hellos = 0  # the number of `Hello` messages sent since the last frame was received
         self._connection: ClientConnection | None = None
         self._suspect_connection: ClientConnection | None = None  # its node is stopping or silent: prefer another
         self._dead_connection: ClientConnection | None = None  # its node has exited: send nothing
@@ -332,7 +345,7 @@ class Client(Hub):
         await self._closed.wait()
 
     async def _wait_for_enqueues(self) -> None:
-        """Wait for the replies to all enqueues in flight. Each enqueue has its own timeout."""
+        """Wait until every enqueue call in flight has a reply or has reached its own timeout."""
         while pending := [
             *(waiter.future for waiter in self._in_flight.values() if isinstance(waiter.call, Enqueue)),
             *(asyncio.wrap_future(future) for future in list(self._enqueued_soon)),
@@ -342,7 +355,9 @@ class Client(Hub):
             await asyncio.sleep(0)
 
     async def _switch_node(self, old: ClientConnection, pause_s: float = 0.0) -> bool:
-        """Search once for a node to replace the one at `old`, and return whether the client has switched.
+        """Search once for a node to replace the node behind the connection `old`.
+
+        Return whether the client has switched.
 
         Concurrent callers share one search, so they resume in their original order.
         """
@@ -363,9 +378,9 @@ class Client(Hub):
         return False
 
     async def _reconnect(self, old: ClientConnection, pause_s: float) -> None:
-        """Connect to another node, if one replies, and move the long calls there."""
+        """Connect to another node, if one replies, and resend to it the calls that wait for a job to finish."""
         await asyncio.sleep(pause_s)
-        # A stopping node is better than none, because it still has results.
+        # Do not exclude stopping nodes if the old node is dead: a stopping node can still return results.
         excluded = [old.peer] if old is self._dead_connection else [old.peer, *self._leaving_nodes]
         try:
             self._connection, self._welcome = await self._find_node(excluded)
@@ -386,7 +401,7 @@ class Client(Hub):
             connection.close(0)
 
     async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
-        """Connect to the first candidate that replies and is not excluded. Raise `NotReached` if there is none."""
+        """Connect to the first node that replies and is not in `excluded`. Raise `NotReached` if no node does."""
         candidates = await self._list_candidates()
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
@@ -413,9 +428,10 @@ class Client(Hub):
         )
 
     async def _list_candidates(self) -> list[_Candidate]:
-        """Return the addresses to try: those in `join`, or else those of the registered nodes on this host.
+        """Return the addresses at which to look for a node.
 
-        Some registered nodes may be gone. The handshake detects that.
+        These are the addresses in the `join` setting or, if that is empty, the addresses of the nodes that are
+        registered on this host. A registered node may no longer exist; the handshake detects that.
         """
         found: list[_Candidate] = []
         for cluster in self.settings.as_cluster().with_each_name():
@@ -484,20 +500,22 @@ class Client(Hub):
         return connection, welcome
 
     def _on_disconnect(self, connection: ClientConnection, welcome: Welcome) -> None:
-        """Handle a disconnect by probing the node, which may or may not have exited."""
+        """Handle a lost connection by starting to check whether the node's process has exited."""
         task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
         self._probes.add(task)
         task.add_done_callback(self._probes.discard)
 
     async def _probe_node(self, connection: ClientConnection, name: str) -> None:
-        """If the node's port is closed, fail the calls that wait for it, and send later calls to another node."""
+        """Check whether a node's port is closed. If so, fail the calls sent to that node, and stop using the node."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
                 self._suspect_connection = self._dead_connection = connection
             self._fail_calls(NotReached(f"node {name} is gone"), connection)
 
     async def _check_liveness(self) -> None:
-        """Send `Hello` while calls are in flight, and fail those calls if the node stops replying."""
+        """Ping the node with `Hello` messages while calls are in flight, and fail those calls if the node stops
+        replying.
+        """
         while True:
             await asyncio.sleep(HELLO_INTERVAL_S)
             if not self._in_flight:
@@ -510,7 +528,7 @@ class Client(Hub):
                 self._send(self._require_connection(), [Hello()])
 
     def _fail_calls(self, error: Exception, connection: ClientConnection | None = None) -> None:
-        """Fail the calls in flight on `connection`, or all calls if it is None."""
+        """Fail the unanswered calls on `connection` with `error`. If `connection` is None, fail all calls."""
         for in_flight in self._in_flight.values():
             if connection in (None, in_flight.connection):
                 fail_waiter(in_flight.future, error)
@@ -624,8 +642,9 @@ class Client(Hub):
                 return answer
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
-        """Return when a call that first failed at `failed_at_s` stops waiting for a node."""
-        # A long call may outlast any number of nodes, so each reply extends its deadline.
+        """Return the deadline for finding another node for a call that first failed at `failed_at_s`."""
+        # A job may run for longer than several nodes live. So for a call that waits for a job, each reply from any node
+        # extends the deadline.
         if isinstance(call, LONG_CALLS):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
@@ -694,7 +713,9 @@ class Client(Hub):
         try:
             connection.send(messages)
         except wire.WireInvalid as error:
-            raise ParamsInvalid(f"the request is too large for one message; split it: {error}") from error
+            raise ParamsInvalid(
+                f"the request is too large for one message; split it into smaller requests: {error}"
+            ) from error
 
     def _handle_frame(self, frame: Frame) -> None:
         self._unanswered_hellos, self._last_reply_at_s = 0, self._loop.time()

@@ -104,15 +104,15 @@ class Node(Hub):
         cluster: The name of the cluster. Only nodes with the same name work together. Derived from the project by
             default.
         workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
-        backups: How many other nodes (0 to 2) must store a replica of a job before it is accepted, as far as other
-            nodes exist. Defaults to 1.
-        accept_timeout: How long an enqueue waits for replication before it raises `NotAccepted`. Defaults to 10.
+        backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. A cluster with
+            fewer other nodes uses those that it has. Defaults to 1.
+        accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
         drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25.
         solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 5.
         stuck_after: How long this node's event loop may be blocked before other nodes declare it dead. Defaults to 60.
         partition: The behaviour during a network partition. With "available" (the default), all sides keep working.
-            With "majority", only the larger side does; elsewhere no job starts, and an enqueue raises `NoMajority`.
-            Must be the same on all nodes.
+            With "majority", only the side with the majority of members keeps working; on the other sides no job starts,
+            and enqueueing raises `NoMajority`. Must be the same on all nodes.
         quorum: With `partition="majority"`, the number of members that must reach one another. Defaults to more than
             half of the last known members.
         max_running: The maximum number of jobs, of all tasks, that run at once in the whole cluster. Unlimited by
@@ -138,9 +138,9 @@ class Node(Hub):
         key_file: A file with this node's own private key; see `zhero keygen --node`. Use it with `allow`, instead of a
             shared secret.
         allow: The public keys of all permitted nodes and clients, or files that contain one key per line.
-        middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue and
-            each run. The first is outermost. Runs in child processes (`executor="process"`) use only the task's own
-            middleware.
+        middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue call
+            and each run of a job. The first middleware is the outermost. Runs in child processes (`executor="process"`)
+            use only the task's own middleware.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -271,7 +271,9 @@ class Node(Hub):
         return [with_cluster_limit(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
-        """Create a job draft from a dict. To define a task, use the decorator `zhero.task` instead.
+        """Create a `Draft`: a job that is described by a dict and has not been enqueued yet.
+
+        This method does not define a task; use the decorator `zhero.task` for that.
 
         Args:
             fields: The task's `name` and, optionally, `params`, `run_at` and the other fields that `Draft` lists.
@@ -291,7 +293,7 @@ class Node(Hub):
         return dict(self._tasks)
 
     def action(self, function: F) -> F:
-        """Register a function as an action, which the built-in task `runAction` can run by name.
+        """Register a function as an action: a function that a job of the built-in task `runAction` can call by name.
 
         Example:
             ```python
@@ -308,7 +310,7 @@ class Node(Hub):
         return function
 
     async def run_named_action(self, name: str, params: dict[str, Any]) -> Any:
-        """Run a registered action in this process, and return its result.
+        """Call a function that was registered with `@node.action` in this process, and return its result.
 
         Raises:
             TaskNotFound: This node has no action with that name.
@@ -370,7 +372,7 @@ class Node(Hub):
         self.renew_ids()
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
-            self._log.warning("! %s: run chmod 600 on the file if this host has other users", exposure)
+            self._log.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
         cluster = config.as_cluster()
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
@@ -418,9 +420,17 @@ class Node(Hub):
         return driver
 
     async def _stop_if_reloader(self) -> None:
-        """Stop the node if this process becomes a file watcher whose child serves, as with `app.run(debug=True)`."""
+        """Stop the node if this process becomes the parent process of a development server's auto-reloader.
+
+        That happens with Flask's `app.run(debug=True)`. The parent then only watches files, and a child process serves
+        the requests.
+        """
         if await wait_for_reloader():
-            self._log.info("· node stopping node=%s: this process is now a reloader, and its child serves", self.name)
+            self._log.info(
+                "· node stopping node=%s: this process is now a reloader that only watches files, and its child "
+                "process serves requests",
+                self.name,
+            )
             self._lifecycle.stop_within(self.settings.drain_timeout)
 
     def _clock(self) -> Clock:
@@ -459,8 +469,9 @@ class Node(Hub):
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
 
-        Cancelling this call ends the wait but not the shutdown. If it is called several times, the earliest deadline
-        applies. Inside a job of this node, it returns immediately, because the node waits for that job.
+        If you cancel this call, the shutdown continues. If you call this method several times, the earliest deadline
+        applies. Inside a job of this node, the method returns immediately, because the node is waiting for that job to
+        finish.
 
         Args:
             drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
@@ -527,7 +538,9 @@ class Node(Hub):
         return self._lifecycle.stop(limit_s)
 
     def _on_fork(self) -> None:
-        """Close inherited sockets and locks in a forked child, so that they do not outlive the parent."""
+        """In a forked child, close the sockets and file locks of the parent's node, so that they do not outlive the
+        parent.
+        """
         if self._driver is not None:
             self._driver.close_in_child()
         if self._data_directory is not None:
@@ -568,15 +581,16 @@ class Node(Hub):
 
     @property
     def owner(self) -> MemberView | None:
-        """The owner of the delayed queue, which is the cluster's elected leader, as far as this node knows.
+        """The cluster's elected leader, which manages the delayed queue, as far as this node knows.
 
-        None before the node has joined, and briefly after the owner has died. Raises the same errors as `members`.
+        The value is None before this node has joined the cluster, and for a short time after the leader has died.
+        Reading this property raises the same errors as `members`.
         """
         return next((member for member in self.members() if member.owner), None)
 
     @property
     def is_owner(self) -> bool:
-        """True if this node is the owner of the delayed queue. Raises the same errors as `members`."""
+        """True if this node is the cluster's elected leader (see `owner`). Raises the same errors as `members`."""
         owner = self.owner
         return owner is not None and owner.is_me
 
@@ -615,16 +629,20 @@ class Node(Hub):
             driver.update_listening()
 
     def _handle_event(self, engine_event: EngineEvent) -> None:
-        """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
+        """Publish an engine event to the subscribers of `events`. This method runs on the node's event loop.
+
+        Also stop the node after a fatal error. If a member has died or left, look for a journal that it has left
+        behind.
+        """
         if self._events:
             event = to_public_event(engine_event)
             if event is not None:
                 for events in self._events:
                     events.push(event)
         if isinstance(engine_event, IdentityTaken):
-            self._lifecycle.fail("another process has taken its identity")
+            self._lifecycle.fail("another process has taken the node's identity (its node id)")
         elif isinstance(engine_event, DiskFailed):
-            self._lifecycle.fail("its journal cannot be written")
+            self._lifecycle.fail("the node's journal cannot be written")
         elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
             self._adoption.scan_soon()
 
@@ -656,13 +674,13 @@ class Node(Hub):
         return driver
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return a context manager that frees the current job's slot while the job awaits another job."""
+        """Return a context manager that releases the current job's worker slot while that job awaits another job."""
         driver = self._running()
         is_on_node_loop = asyncio.get_running_loop() is driver.loop
         return driver.waiting() if is_on_node_loop else contextlib.nullcontext()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that frees the current job's slot while its thread waits for another job."""
+        """Return a context manager that releases the current job's worker slot while it blocks on another job."""
         return self._running().waiting_sync()
 
 
@@ -675,15 +693,19 @@ def _parse_drain_timeout(timeout: object) -> float:
     return min(max(0.0, seconds), BOUNDS["drain_timeout"][1])
 
 
-@task(name="runAction", description="run the action named in params")
+@task(name="runAction", description="call a function that was registered with @node.action")
 async def run_action(api: Node, action: str, **params: Any) -> Any:
     """Run a function that was registered with `@node.action`. If the function raises, the job fails."""
     return await api.run_named_action(action, params)
 
 
-@task(name=WORKFLOW_TASK, description="wait for the steps of a flow")
+@task(name=WORKFLOW_TASK, description="wait for the steps of a workflow")
 async def run_flow(flow: str) -> None:
-    """Represent a workflow. This job normally finishes with its steps and never runs; if it does run, it snoozes."""
+    """Act as the task of the job that represents a whole workflow.
+
+    The cluster normally finishes that job when the workflow's steps have finished, without running this function. If
+    the function does run, it postpones the job by an hour.
+    """
     raise Snooze(run_in=3600)
 
 
@@ -695,6 +717,6 @@ async def run_flow(flow: str) -> None:
     retries=10**9,  # an error must not end the schedule
 )
 async def run_plan(api: Node, order: dict[str, Any]) -> None:
-    """Handle one due time of a runtime schedule that `node.plan` created."""
+    """Enqueue the job that is now due for a schedule that `node.plan` created, and store the next due time."""
     running = RUNNING.get()
     await api.follow_plan(RuntimeSchedule.from_params({"order": order}), running.run.job)

@@ -1,4 +1,4 @@
-"""Errors, queue spans and check-ins for Sentry: `zhero.Node(middleware=[Sentry()])`.
+"""Sentry integration, which reports errors, queue spans and cron check-ins: `zhero.Node(middleware=[Sentry()])`.
 
 Each run has its own scope, so tags and breadcrumbs do not leak into the next job of a thread. The trace of a request
 travels with its jobs. Exceptions are captured where they are raised; all other failures arrive from
@@ -86,7 +86,7 @@ class Sentry(Middleware):
 
     @contextmanager
     def run(self) -> Generator[None]:
-        """Run the job in its own scope and `queue.process` span, and capture what it raises."""
+        """Run the job in its own Sentry scope and `queue.process` span, and report any exception that it raises."""
         job, running = current(), RUNNING.get()
         with _job_scope(job.task, job.job_id, job.attempt) as scope:
             scope.add_event_processor(functools.partial(_redact_event, running))
@@ -111,7 +111,10 @@ def _install() -> None:
 
 
 def _drop_job_log(event: Any, hint: Any) -> Any:
-    """Drop the event made from the log line of a failed job. Other error logs of zhero remain events."""
+    """Drop a Sentry event that was created from the log line of a failed job, since the failure is reported separately.
+
+    zhero's other error log lines still become Sentry events.
+    """
     return None if hint and hasattr(hint.get("log_record"), JOB_FINISHED) else event
 
 
@@ -165,7 +168,10 @@ def _capture_report(report: FailureReport) -> None:
 
 
 def _redact_event(running: RunningJob, event: Any, hint: Any) -> Any:
-    """Remove frame variables, which hold arguments, and redact the fields that hold the application's text."""
+    """Remove sensitive argument values from a Sentry event.
+
+    Delete the local variables of all stack frames, and redact the fields that hold text from the application.
+    """
     has_stack = event.keys() & {"exception", "stacktrace", "threads"}
     if not has_stack and sentry_sdk.get_client().options["attach_stacktrace"]:
         # The SDK would add this stack, with its variables, after all processors have run.
@@ -191,7 +197,10 @@ def _redact_event(running: RunningJob, event: Any, hint: Any) -> Any:
 
 
 def _redact_streamed_spans() -> None:
-    """Hook into the current client, because the spans of version 3 bypass event processors."""
+    """Install a `before_send_span` hook that redacts spans in the current Sentry client.
+
+    The hook is needed because version 3 of the Sentry SDK does not pass spans to event processors.
+    """
     client = sentry_sdk.get_client()
     options: dict[str, Any] = client.options
     user_hook = options.get("before_send_span") or options.get("_experiments", {}).get("before_send_span")
@@ -277,7 +286,7 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
 
 
 def _running_schedule() -> RuntimeSchedule | None:
-    """Return the runtime schedule that is enqueueing its job in this context, if any."""
+    """Return the `node.plan` schedule on whose behalf the current code is enqueueing a job, or None."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
@@ -286,7 +295,7 @@ def _running_schedule() -> RuntimeSchedule | None:
 
 
 def _monitor_of(job: Context) -> dict[str, object] | None:
-    """Return the monitor of a scheduled run, or None for any other job."""
+    """Return the fields of the Sentry Crons monitor for a job that a schedule created, or None for any other job."""
     if header := job.headers.get(_MONITOR_HEADER):
         monitor: dict[str, object] = json.loads(header)
         return monitor
@@ -297,7 +306,10 @@ def _monitor_of(job: Context) -> dict[str, object] | None:
 
 
 def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:
-    """Return the check-in fields that name a monitor and, if Sentry can express its schedule, create it."""
+    """Return the fields of a check-in that identify a Sentry Crons monitor.
+
+    If Sentry can express the schedule, the fields also include the configuration from which Sentry creates the monitor.
+    """
     slug = re.sub(r"[^a-z0-9_-]+", "-", name.lower()).strip("-")
     if not slug or len(slug) > _SLUG_MAX_LENGTH or not name.isascii():  # a checksum keeps such names apart
         slug = f"{slug}-{zlib.crc32(name.encode(errors='replace')):08x}"[-_SLUG_MAX_LENGTH:].lstrip("-")

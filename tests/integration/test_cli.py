@@ -571,7 +571,7 @@ def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, pro
         ("def broken(:\n", "SyntaxError"),
         ("import nowhere_to_be_found\n", "ModuleNotFoundError"),
         ("import zhero\n\n@zhero.task\nasync def add(): ...\n", "two tasks are named 'add'"),
-        ("import zhero\n\nclass Clean(zhero.Task):\n    name = 'clean'\n", "run is missing"),
+        ("import zhero\n\nclass Clean(zhero.Task):\n    name = 'clean'\n", "`run` is missing"),
         ("CLEAN = {'name': 'clean', 'scope': 'any', 'frequency': 0, 'run': print}\n", "description is missing"),
         ("import zhero\n\n@zhero.task(frequency=5)\nasync def quick(): ...\n", "frequency"),
         ("import zhero\n\n@zhero.task(scope='some')\nasync def who(): ...\n", "scope"),

@@ -79,7 +79,7 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
     done = await asyncio.to_thread(run_cli, "resume", "send", "-p", "text=7")
     assert done.returncode == 0, done.stderr
     done = await asyncio.to_thread(run_cli, "resume", "send")
-    assert (done.returncode, "no such pause" in done.stderr) == (1, True)
+    assert (done.returncode, "is not paused" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(

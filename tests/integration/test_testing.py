@@ -155,7 +155,8 @@ async def test_advance_rejects_invalid_durations_and_misuse() -> None:
     async with TestNode([note]) as node:
         for wrong in (-1, "1 h", timedelta(seconds=-1)):
             with pytest.raises(
-                ValueError, match=r"^must be between 0 and ten years$|^expected a number of seconds or a timedelta$"
+                ValueError,
+                match=r"^the duration must be between 0 and ten years$|^expected a number of seconds or a timedelta$",
             ):
                 await node.advance(wrong)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         with pytest.raises(RuntimeError, match=r"await node.advance\(\)"):

@@ -106,7 +106,7 @@ def test_invalid_unique_option_is_rejected_immediately() -> None:
         zhero.task(unique=True, frequency=5_000)(note.__wrapped__)
     with pytest.raises(zhero.ParamsInvalid, match="the function has no parameter 'who'"):
         note.options(unique="who")
-    with pytest.raises(zhero.ParamsInvalid, match="id and unique cannot be combined"):
+    with pytest.raises(zhero.ParamsInvalid, match="`id` and `unique` cannot be combined"):
         note.options(unique=True, id="a")
 
 

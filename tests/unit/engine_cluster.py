@@ -102,7 +102,7 @@ class Peer:
             self.clock_ms,
             Random(number),
             profile=PROFILES["lan"],
-            set_seeds=seeds,
+            seeds=seeds,
             has_older_local_node=has_older_local_node,
             journal=disk is not None,
             calendar=cluster.calendar,

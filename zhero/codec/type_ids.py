@@ -1,4 +1,4 @@
-"""The numeric ids of message, call, answer and entry types. On the wire, the id precedes the fields."""
+"""The numeric ids that identify the type of each message, request, reply and log entry when it is serialized."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The components of an engine, and the connections between them.
 
-`Components` creates each component in dependency order. A component that needs a later one gets a callback. Changes
-that concern several components, such as the departure of a member, are distributed from here.
+`Components` creates each component in dependency order. A component that needs a component which is created later gets
+a callback instead. Changes that concern several components, such as the departure of a member, are distributed from
+here.
 """
 
 from __future__ import annotations
@@ -206,7 +207,10 @@ class Components:
         self.calls.resume_deferred(now_ms)
 
     def _reset_after_rejoin(self, old_incarnation: Incarnation, now_ms: int) -> None:
-        """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
+        """Reset the components after this node was declared dead and has rejoined under a new incarnation.
+
+        Then ask the other members whether they have taken over this node's shards.
+        """
         self.placement.reset_after_rejoin(old_incarnation, now_ms)
         self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:

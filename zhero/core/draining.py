@@ -1,7 +1,8 @@
 """Graceful shutdown: the node hands its shards off, lets running jobs finish, and sends its leave message.
 
-Shards go at once to a member that stays (the successor), so a later kill affects only the jobs that still run here.
-Running jobs and the application can use the node until the end; clients are sent to other nodes.
+The shards move at once to a member that stays in the cluster (the successor). So if the process is killed later, only
+the jobs that still run on it are affected. Running jobs and the application can use the node until it has left. Clients
+are sent to other nodes.
 
 If no member stays, as when a whole service stops, what happens depends on the journal:
 
@@ -43,20 +44,26 @@ from .schema.timestamps import earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_IDLE_MS = 10_000
-"""A client that has been idle for this long is not notified. It moves to another node when its connection closes."""
-LINGER_MS = 200
-"""How long the node stays after it has notified a client, so that requests already in transit can arrive."""
-DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
-"""How far the deadline may be extended while the node finds out which shards it still has, or after its loop was
-blocked.
+"""A client that has been idle for this long is not notified of a shutdown.
 
-Until the node has processed the pending messages, it cannot report which jobs finished here, and they would run again.
-The value exceeds the time for which a recovery query waits for a lagging member.
+Such a client moves to another node when its connection closes.
+"""
+LINGER_MS = 200
+"""How long a stopping node waits after it has notified a client, so that requests in transit can still arrive."""
+DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
+"""The maximum extension of the shutdown deadline.
+
+The deadline is extended after the event loop was blocked, and while the node checks whether it still has its shards.
+Until the node has processed the pending messages, it cannot report which jobs it has finished, and those jobs would run
+again. The value is longer than the time for which a failover waits for the reply of a slow member.
 """
 LAST_START_PERCENT = 75
-"""After this share of its drain time the node starts no job that can wait: the deadline might cut the run short."""
+"""The percentage of the shutdown timeout after which the node stops starting jobs that could also run later.
+
+A job that started after this point might be interrupted at the deadline.
+"""
 STOP_MS = 4_000
-"""How long the node waits for interrupted runs to stop. The executor stops them by force before this time is up."""
+"""How long a stopping node waits for interrupted jobs to stop. The executor stops them by force within this time."""
 
 
 class Draining:
@@ -109,7 +116,7 @@ class Draining:
         self._expects_successor_until_ms: int | None = None
 
     def handle_client_activity(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Record a client's activity, or notify the client if the node is draining."""
+        """Record that a client is active. If the node is shutting down, notify the client of that instead."""
         if self._callers:
             self._notify_client(incarnation, now_ms)
             return
@@ -119,7 +126,7 @@ class Draining:
             del self._clients[next(iter(self._clients))]
 
     def begin(self, caller: Caller, call: Leave, now_ms: int) -> None:
-        """Start draining, or change the deadline if the node is draining already."""
+        """Start the graceful shutdown, or change its deadline if the shutdown has already started."""
         if not self._callers:
             for member in self._member_list.others:
                 self.announce_leaving(member)
@@ -142,11 +149,14 @@ class Draining:
             self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
 
     def become_recovery_node(self) -> None:
-        """Mark this node as a temporary recovery node, which announces from the start that it is leaving."""
+        """Mark this node as a temporary node that only recovers jobs from a journal.
+
+        Such a node announces from the start that it is leaving, so other members give it no shards or replicas.
+        """
         self.is_recovery_node = self._takeover.skips_graceful_leavers = True
 
     def announce_leaving(self, member: Member) -> None:
-        """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
+        """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
         self._outbox.send_reliable(
             member.incarnation,
             ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True),
@@ -158,20 +168,20 @@ class Draining:
 
     @property
     def is_active(self) -> bool:
-        """Whether the node has started to drain and has not left yet."""
+        """Whether the graceful shutdown has started, and the node has not left the cluster yet."""
         return bool(self._callers)
 
     def handle_process_pause(self, paused_ms: int, now_ms: int) -> None:
-        """Extend the deadline after this process was paused for `late_ms`."""
+        """Extend the shutdown deadline after this process was stalled for `paused_ms`."""
         if self._callers:
             self._until_ms = max(self._until_ms, now_ms + min(paused_ms, DEADLINE_EXTENSION_MS))
 
     def handle_member_removed(self, incarnation: Incarnation) -> None:
-        """Forget that a departed member refused a handoff."""
+        """Remove a member that is gone from the list of members that refused to take this node's shards."""
         self._refused_by.pop(incarnation, None)
 
     def deadline_ms(self) -> int | None:
-        """Return the next time at which the shutdown can advance, or None if the node is not draining."""
+        """Return the next time at which the shutdown can advance, or None if the node is not shutting down."""
         if not self._callers:
             return None
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_in_progress else self._until_ms
@@ -183,7 +193,7 @@ class Draining:
     def process_pending(self, now_ms: int) -> None:
         """Advance the shutdown: hand shards off, wait for running jobs, and leave when done or at the deadline.
 
-        A node without a successor may keep running jobs instead.
+        If no member can take the shards, the node may continue to run their ready jobs instead.
         """
         if not self._callers:
             return
@@ -238,7 +248,7 @@ class Draining:
         return successor is None and not self._journal.can_keep_ready_jobs
 
     def _leave(self, now_ms: int) -> None:
-        """Send the leave message and reply to the callers that wait for it."""
+        """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
         self._admission.is_closed = self._replication.is_closed = self._transfer.is_closed = True
         self._calls.resume_deferred(now_ms)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()
@@ -263,7 +273,10 @@ class Draining:
         self._callers = []
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
-        """Record that runs which could not be interrupted are over, or a restart would count them as crashes."""
+        """Requeue the jobs that are still running on this node because they could not be interrupted.
+
+        Otherwise the node would count these jobs as crashed when it restarts from its journal.
+        """
         local = self._member_list.local.incarnation
         runs = [item for item in log.shard.records.values() if item.worker == local]
         # The restart finishes the others as lost or cancelled, without counting a crash.
@@ -272,17 +285,20 @@ class Draining:
             log.append(Orphaned(jobs, []))
 
     def _has_staying_replica(self, log: ShardLog) -> bool:
-        """Return whether a staying member has a full replica, or will have one when it receives the leave message."""
+        """Return whether the shard has an in-sync backup that is not leaving the cluster, and so can take the shard
+        over.
+        """
         members = [
             self._member_list.get(incarnation) for incarnation, item in log.backups.items() if item.acked_index >= 0
         ]
         return any(member is not None and not member.is_leaving for member in members)
 
     def _choose_successor(self) -> Member | None:
-        """Return the member that receives this node's shards: the oldest member that stays.
+        """Return the member that should receive this node's shards, or None.
 
-        If all members are leaving, return the oldest of them, but only once this node has run all that it can. A node
-        with a journal needs no successor in that case.
+        This is normally the oldest member that is not leaving. If all members are leaving, it is the oldest member, but
+        only after this node has run all the jobs that it can. In that case, a node with a journal keeps its shards
+        instead.
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._refused_by]
@@ -297,9 +313,9 @@ class Draining:
         return None if is_last or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
-        """Return a staying backup that already has almost all of the shard, or None.
+        """Return a backup of the shard that is not leaving and has a complete replica, or None.
 
-        The delayed shard always goes to the oldest member, so the result for it is None.
+        For the delayed queue the result is always None, because that queue must go to the oldest member.
         """
         if log.name == "delayed":
             return None
@@ -322,7 +338,9 @@ class Draining:
             self._refused_by[successor] = None
 
     def _should_wait(self) -> bool:
-        """Return whether the node should keep waiting, because a job may still finish or a successor may appear."""
+        """Return whether the node should delay leaving, because a job may still finish or a member may
+        take its shards.
+        """
         if self._assignments.is_busy or any(
             incarnation in self._member_list for log in self._shards for incarnation in log.shard.assigned_counts
         ):

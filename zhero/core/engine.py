@@ -62,7 +62,10 @@ from .schema.values import Progress, RunReport, TaskSpec
 
 
 class Engine:
-    """The protocol state machine of one node. Each input method returns the effects to perform."""
+    """The protocol state machine of one node.
+
+    Its methods take messages, calls and the time, and return the effects that the runtime must perform.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,7 @@ class Engine:
         rng: Random,
         *,
         profile: Profile = PROFILES["lan"],
-        set_seeds: Sequence[str] = (),
+        seeds: Sequence[str] = (),
         has_older_local_node: bool = False,
         journal: bool = False,
         calendar: NextCronTime = no_cron_times,
@@ -88,7 +91,7 @@ class Engine:
             has_older_local_node: Whether an older node runs on this host; see `Joining.start`.
             journal: Whether the node has a journal. If so, nothing starts before `restore` is called.
             calendar: Computes the run times of cron tasks.
-            matches: Decides whether a pause applies to a job's arguments.
+            matches: Decides whether a pause rule applies to a job's arguments.
             read_param: Reads the argument by which a limit is partitioned.
             key_of: Computes the deduplication key of a job.
             values: Passes the results of workflow steps to later steps.
@@ -136,9 +139,9 @@ class Engine:
         self._draining = components.draining
         self.has_more = False  # A call of `process_pending` must follow.
         self._pause_checked_at_ms = -1
-        self._seeds, self._has_older_local_node = set_seeds, has_older_local_node
+        self._seeds, self._has_older_local_node = seeds, has_older_local_node
         if not journal:
-            self._membership.start(set_seeds, has_older_local_node, now_ms)
+            self._membership.start(seeds, has_older_local_node, now_ms)
 
     # --- input ----------------------------------------------------------------------------------------------------
 
@@ -159,7 +162,7 @@ class Engine:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The owner of the delayed shard, or None while it is unknown."""
+        """The owner (elected leader) of the delayed queue, or None while the owner is unknown."""
         return self._ownership.owner
 
     def members(self, now_ms: int) -> list[MemberStatus]:
@@ -172,7 +175,9 @@ class Engine:
         return self._membership.heartbeat_ms
 
     def make_heartbeat(self, now_ms: int) -> Frame:
-        """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
+        """Return the heartbeat to publish every `heartbeat_ms`. The runtime adds the sequence number and the loop's
+        lag.
+        """
         self._inspection.minutes.advance(now_ms)
         slots = 0 if self._assignments.is_closed else self._member_list.local.slots
         return self._membership.make_heartbeat(now_ms, slots, self._replicas.full_percent())
@@ -203,11 +208,11 @@ class Engine:
         return job.has_signature and bool(candidates) and self.me.incarnation not in candidates
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return pairs of nodes in which the first waits for the second before it can resume one of its shards."""
+        """Return a pair (waiting node, awaited node) for each shard that cannot resume until another node acts."""
         return self._placement.wait_edges()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield the phase of each known shard (see `failover/phases.py`). Call this only between inputs."""
+        """Yield each known shard with its failover phase. Do not call this while the engine is handling an input."""
         return self._placement.phases(is_recovering=self._recovery.has_frozen_shards)
 
     @property
@@ -233,7 +238,10 @@ class Engine:
 
     @property
     def listening(self) -> bool:
-        """Whether the engine emits routine job events. They have a cost, and usually there is no subscriber."""
+        """Whether the engine emits routine job events, such as "started".
+
+        They cost time, and often have no subscriber.
+        """
         return self._outbox.listening
 
     @listening.setter
@@ -311,11 +319,17 @@ class Engine:
         return self._process_all(now_ms)
 
     def become_recovery_node(self) -> None:
-        """Make this a temporary recovery node, to which peers give no shards or replicas. Call this before it joins."""
+        """Make this a temporary node that only recovers jobs from a journal. Call this before the node joins.
+
+        Other members give such a node no shards or replicas.
+        """
         self._draining.become_recovery_node()
 
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
-        """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
+        """Restore the shards from the journal.
+
+        Call this before any other input method, even if the journal is empty.
+        """
         self._recovery.restore(contents)
         self._member_list.pauses.merge(contents.metadata.pauses, now_ms)
         self._task_tables.refresh(now_ms)
@@ -323,7 +337,7 @@ class Engine:
         return self._process_all(now_ms)
 
     def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """Record that the journal has completed all writes up to `ticket`."""
+        """Record that all journal writes up to the sequence number `ticket` have completed."""
         self._detect_pause(now_ms)
         self._journal.handle_persisted(ticket)
         return self._defer_processing() if more else self.process_pending(now_ms)
@@ -343,10 +357,10 @@ class Engine:
     def set_capacity(
         self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, *, more: bool = False
     ) -> list[Effect]:
-        """Set how many unfinished jobs the executor wants to hold.
+        """Set how many unfinished jobs the executor accepts at once.
 
         Args:
-            ahead: How many of them it prefetches because jobs are short.
+            ahead: How many of the `count` jobs the executor prefetches, beyond its slots, because jobs are short.
             waiting: How many running jobs are waiting for another job's result.
         """
         self._detect_pause(now_ms)
@@ -375,7 +389,7 @@ class Engine:
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
-        """Handle the reports of finished runs. A report for a run that is no longer known is ignored."""
+        """Handle the results of jobs that the executor has finished. The result of a job that is unknown is ignored."""
         self._detect_pause(now_ms)
         own, unknown = self._assignments.handle_finished(reports)
         if own:
@@ -430,7 +444,10 @@ class Engine:
         return earliest(self._job_deadline_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
-        """Return whether a tick has work besides membership. Ready jobs count, because their task may be missing."""
+        """Return whether `tick` has work other than membership timers.
+
+        Ready jobs count as work, because `tick` must report jobs whose task no member defines.
+        """
         if self._pending_work.cluster or any(log.shard.has_ready for log in self._shards.logs):
             return True
         deadline_ms = self._job_deadline_ms()
@@ -475,7 +492,7 @@ class Engine:
         self._replicas.check()
         self._journal.check()
         if not (self._pending_work.cluster or self._is_steady()):
-            raise Bug("members, primaries or replicas have changed, but the cluster flag is not set")
+            raise Bug("members, primaries or replicas have changed, but `pending_work.cluster` is not set")
 
     # --- pending work -------------------------------------------------------------------------------------------------
 
@@ -569,7 +586,9 @@ class Engine:
             self._notify_skipped()
 
     def _process_queries(self, now_ms: int) -> None:
-        """Emit warnings, answer queries and advance a shutdown. This runs last, as it depends on the state of jobs."""
+        """Emit warnings, answer queries and advance a shutdown. This step runs last, because it needs current job
+        states.
+        """
         self._replication.report_degraded(now_ms)
         if self._task_tables.may_have_missing_tasks:
             self._task_tables.report_missing()
@@ -600,7 +619,7 @@ class Engine:
         )
 
     def _notify_skipped(self) -> None:
-        """Answer the callers that wait for a skipped occurrence, once the skip is replicated."""
+        """Answer the callers that wait for a scheduled run that was skipped, as soon as the skip is replicated."""
         skipped, self._scheduler.skipped = self._scheduler.skipped, []
         delayed = self._shards.delayed
         if delayed is not None:
@@ -613,10 +632,10 @@ class Engine:
         return self._outbox.drain()
 
     def _detect_pause(self, now_ms: int) -> None:
-        """Check whether this process was paused. Every input calls this first.
+        """Check whether this process was suspended or stalled. Every input method calls this first.
 
-        After a pause, the silence of peers proves nothing, their messages are still queued, and the delayed shard may
-        have a new owner.
+        After a stall, the peers' messages are still unread, so the peers must not be suspected of being dead. The
+        delayed queue may also have a new owner.
         """
         if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return

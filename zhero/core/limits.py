@@ -12,7 +12,7 @@ MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
 """The default time after which a node works alone if its known peers do not respond."""
 SUCCESSOR_WAIT_MS = 20_000
-"""The default of `Limits.successor_wait_ms`."""
+"""The default time for which the last member to leave waits for a new member that can take over its jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +32,15 @@ class Limits:
         waiters_max_count: How many callers may wait for results. Further callers are refused.
         answer_max_bytes: The maximum size of the part of a listing that one frame carries.
         backups: How many other members replicate each shard, if that many exist.
-        accept_timeout_ms: How long an enqueue waits for replication.
+        accept_timeout_ms: How long an enqueue call waits for replication.
         solo_after_ms: How long a node waits for unresponsive peers before it works alone.
         at_once_count: A shard with more jobs and results than this is transferred in chunks, so that no loop iteration
             takes long.
         chunk_bytes: The approximate size of such a chunk: a few hundred jobs, or a few ms of work.
-        journal_wait_ms: How long the node waits for a journal write. After that the journal is late, and only replicas
-            count until it has caught up. With 0 the node waits indefinitely, and refuses new jobs while the disk is
-            full.
-        successor_wait_ms: How long the last member to leave waits for a new member if jobs would be lost. A web server
-            that reloads stops its old workers and starts new ones at the same time.
+        journal_wait_ms: How long the node waits for a journal write. After that, the node relies only on replicas until
+            the journal has caught up. With 0 the node waits indefinitely, and refuses new jobs while the disk is full.
+        successor_wait_ms: How long the last member to leave waits for a new member, if jobs would otherwise be lost.
+            This covers a web server that reloads, which stops its old workers and starts new workers at the same time.
         majority: In a network partition, only the larger side accepts and starts jobs.
         quorum: How many members must be in contact in majority mode; 0 means more than half of the known members.
     """
@@ -80,8 +79,9 @@ class Profile:
         ping_ms: A member that does not answer a ping within this time is suspected.
         suspicion_ms: A suspect is declared dead after this time, multiplied by log10 of the member count.
         suspicion_max: An additional factor that applies while no other member has confirmed the suspicion.
-        lag_ms: A member whose event loop is blocked for longer is lagging.
-        pause_ms: If the node's own loop runs this late, the node asks its peers whether it is still a member.
+        lag_ms: A member whose event loop is blocked for longer than this is reported as lagging, and gets no new jobs.
+        pause_ms: If this node's own event loop stalls for this long, the node asks its peers whether it is still a
+            member.
         retry_ms: The approximate interval between attempts to contact dead members and seeds.
         sync_ms: How long two member lists may differ before the members exchange them.
         resend_ms: A reliable message is retransmitted if it is not acknowledged within this time.
@@ -114,9 +114,9 @@ PROFILES: dict[str, Profile] = {
 }
 
 FULL_PERCENT = 95
-"""The storage usage above which a primary refuses new jobs and a backup is replaced."""
+"""The percentage of a node's job storage above which a primary refuses new jobs and a backup is replaced."""
 SPARE_CAPACITY_PERCENT = 75
-"""The storage usage below which a member may replace a full backup."""
+"""A member may replace a full backup only if it uses at most this percentage of its own job storage."""
 STUCK_AFTER_MS = 60_000
 """A node whose event loop is blocked for this long stops its heartbeats, so that its peers declare it dead."""
 LINK_WINDOW_COUNT = 256
@@ -131,11 +131,16 @@ TOMBSTONE_MS = 24 * 3600 * 1000
 """How long an incarnation is remembered after it has died or left."""
 
 FREQUENCY_MIN_MS = 10
-"""The shortest interval of a periodic task. The unit is milliseconds, and a user who writes 5 probably means seconds.
+"""The shortest interval of a periodic task.
+
+The limit catches a wrong unit: a user who sets 5 milliseconds probably means 5 seconds.
 """
 PRIORITY_MAX = 100
 BACKUPS_MAX = 2
-"""The maximum number of backups. Two survive the loss of any two members, and each one slows down every enqueue."""
+"""The maximum number of backups of a job.
+
+With two backups, a job survives the loss of any two members. Each additional backup slows down every enqueue call.
+"""
 CRON_MAX_LENGTH = 400
 """The maximum length of a cron expression, including its time zone."""
 DURATION_MAX_MS = 10 * 365 * 24 * 3600 * 1000
@@ -158,11 +163,11 @@ CHECKPOINT_MAX_BYTES = 16 * 1024
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report."""
 PAUSES_MAX_COUNT = 1_000
-"""The maximum number of pauses in a cluster, including those that were lifted within the last day."""
+"""The maximum number of pause rules in a cluster, including the rules whose jobs were resumed within the last day."""
 PAUSE_PARAMS_MAX_BYTES = 1_000
-"""The maximum encoded size of the arguments that a pause matches."""
+"""The maximum encoded size of the argument filter of a pause rule."""
 TASKS_MAX_COUNT = 10_000
-"""The maximum number of tasks that a node accepts from one member's task table."""
+"""The maximum number of task definitions that a node accepts from one member."""
 NUMBER_MAX = 2**48 - 1
 """The highest count or timestamp (in ms) that a node accepts from a peer."""
 NAME_MAX_LENGTH = 200
@@ -170,9 +175,9 @@ NAME_MAX_LENGTH = 200
 KEY_MAX_LENGTH = 200
 """The maximum length of a custom job id that is stored. A longer id still identifies its job, but is not displayed."""
 STEPS_MAX_COUNT = 10_000
-"""The maximum number of steps in a workflow, and of elements that one step maps over."""
+"""The maximum number of steps in a workflow, and the maximum length of a list for which a step runs one job each."""
 CARRIED_MAX_BYTES = 4 * 1024
-"""The maximum total size of the names and values of a job's carried headers."""
+"""The maximum total size of the name-value headers, such as a trace context, that are stored with a job."""
 MEMBER_TEXT_MAX_LENGTH = 400
 """The maximum length of a member's name, version and endpoints. A host name has at most 253 characters."""
 
@@ -181,7 +186,7 @@ FRAME_MAX_BYTES = 2 * MIB
 MESSAGES_MAX_COUNT = 10_000
 """The maximum number of messages in one frame."""
 CLIENTS_MAX_COUNT = 1_024
-"""How many client connections a node remembers for its replies. The least recently active one is evicted."""
+"""How many client connections a node remembers for its replies. The least recently active client is forgotten first."""
 DRAIN_TURN_MAX_MS = 5
 """How long the driver reads incoming frames before it yields to the event loop."""
 BLOCKED_WARN_MS = 1_000

@@ -1,12 +1,16 @@
-"""Validate cron expressions and time zones, and compute the next occurrence.
+"""Validate cron expressions and time zones, and compute the next time at which an expression matches.
 
-cronsim does the calculation and handles clock changes like Debian's cron: a fixed time that is skipped runs after the
-gap, a fixed time that repeats runs once, and an expression with `*` in its minute or hour field follows real time. This
-module adds nicknames such as `@daily` and support for clock changes of half an hour. It allows only five fields,
-because a sixth turns off cronsim's handling of clock changes.
+The `cronsim` package does the calculation. It handles daylight saving time like Debian's cron:
+
+- A job at a fixed time that the clock skips runs right after the skipped period.
+- A job at a fixed time that the clock repeats runs once.
+- An expression with `*` in its minute or hour field follows the time that really passes.
+
+This module adds nicknames such as `@daily`, and support for clock changes of half an hour. It allows only five fields,
+because a sixth field turns off cronsim's handling of clock changes.
 
 The core stores an expression and its zone as one *cron text*, such as `0 9 * * mon-fri Europe/Berlin`. Every member
-receives that text, but only the owner of the delayed shard evaluates it.
+receives that text, but only the owner of the delayed queue evaluates it.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ _NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_CRONSIM_MISSING = "cron needs a package that is not installed: pip install cronsim tzdata"
+_CRONSIM_MISSING = "cron tasks need a package that is not installed: pip install cronsim tzdata"
 _TZDATA_MISSING = "this system has no time zone data: pip install tzdata"
 
 
@@ -46,7 +50,7 @@ def parse_expression(value: object) -> str:
     if fields[0].startswith("@"):
         if fields[0] not in _NICKNAMES or len(fields) > 1:
             hint = "; to run at startup, set frequency and run_on_start" if fields[0] == "@reboot" else ""
-            raise ValueError(f"unknown nickname; use one of {', '.join(_NICKNAMES)}{hint}")
+            raise ValueError(f"unknown nickname for a cron expression; use one of {', '.join(_NICKNAMES)}{hint}")
     elif len(fields) > 5 and fields[-1][0].isalpha() and ("/" in fields[-1] or fields[-1] in ("utc", "gmt")):
         raise ValueError(f"pass the time zone as a separate option: tz={value.split()[-1]!r}")
     elif len(fields) != 5:
@@ -55,7 +59,7 @@ def parse_expression(value: object) -> str:
     normalized = " ".join(fields)
     try:
         if next_occurrence_ms(f"{normalized} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
-            raise ValueError("this expression never matches any date")
+            raise ValueError("this cron expression never matches any date")
     except TaskInvalid as error:
         raise ValueError(str(error)) from None
     return normalized
@@ -102,7 +106,7 @@ def load_zone(name: str) -> tzinfo:
 
 
 def split_zone(text: str) -> tuple[str, str]:
-    """Split a cron text into its expression and its time zone name."""
+    """Split a string such as `0 9 * * * Europe/Berlin` into the cron expression and the name of the time zone."""
     fields, _, zone = text.rpartition(" ")
     return fields, zone
 
@@ -118,7 +122,10 @@ def format_timestamp(timestamp_ms: int, zone: str = "UTC") -> str:
 
 
 def describe(text: str) -> str:
-    """Describe a cron text in English, without its zone. Return the bare expression if cronsim is not installed."""
+    """Describe the cron expression in `text` in English, and omit the time zone that follows the expression.
+
+    If `cronsim` is not installed, return the expression itself.
+    """
     fields = split_zone(text)[0]
     try:
         from cronsim.explain import explain
@@ -138,7 +145,9 @@ def _add_hint(message: str) -> str:
 
 
 def next_occurrence_ms(text: str, after_ms: int) -> int | None:
-    """Return the first occurrence after `after_ms`, in ms since the epoch, or None if there is none in 50 years.
+    """Return the first time after `after_ms` that matches a cron expression, in milliseconds since the epoch.
+
+    `text` is the expression followed by its time zone. The result is None if nothing matches within 50 years.
 
     Raises:
         TaskInvalid: The expression is invalid, or cronsim or the time zone is not installed.
@@ -154,9 +163,9 @@ def next_occurrence_ms(text: str, after_ms: int) -> int | None:
 
 
 def _next_match(fields: str, since: datetime, after: datetime) -> datetime | None:
-    """Return cronsim's first match from `since` that is later than `after`.
+    """Return the first time later than `after` that matches the cron fields. The search starts at `since`.
 
-    In an hour that repeats, cronsim's next 01:30 may be the one from the first pass, which is already over.
+    When the clocks go back, 01:30 occurs twice. `cronsim` may return the earlier one although it is already over.
     """
     try:
         from cronsim import CronSim, CronSimError  # imported late: only cron tasks need it

@@ -1,16 +1,18 @@
 """Run an engine in a real process, with an event loop, a clock, sockets, a journal and an executor.
 
-Local calls go to the engine immediately (see `callers.py`). Executor reports go to it in batches, once per *step*. A
-step is one event loop callback, which any component can request with `Driver.wake`.
+Calls from this process go to the engine immediately (see `callers.py`). The executor's reports of started and finished
+jobs go to the engine in batches, once per *step*. A step is one event loop callback, which any component can request
+with `Driver.wake`.
 
-Batching suits many jobs, but a single job would spend most of its time waiting for steps. So an idle node processes a
-call at once if its caller has to wait, and an idle worker runs the step itself before and after its job (see
-`Executor.offer_step`). The engine's next deadline is computed afterwards (see `alarm.py`).
+Batching is efficient for many jobs, but a single job would spend most of its time waiting for steps. So an idle node
+processes a call at once if the caller has to wait. An idle worker also runs the step directly, before and after its job
+(see `Executor.offer_step`). The engine's next deadline is computed afterwards (see `alarm.py`).
 
-The driver passes snapshots of the node's state to the heartbeat thread, which publishes them even while the loop is
-blocked.
+The driver passes snapshots of the node's state to the heartbeat thread, which publishes them even while the event loop
+is blocked.
 
-Invariant: after each input, a step is scheduled, a worker is about to report, or the alarm will fire soon.
+Invariant: after each call into the engine, a step is scheduled, a worker is about to report, or the alarm will fire
+soon.
 """
 
 from __future__ import annotations
@@ -74,25 +76,29 @@ if TYPE_CHECKING:
     from .journal.journal import Journal
 
 SNAPSHOT_INTERVAL_MS = 20
-"""Minimum time between the snapshots that are passed to the heartbeat thread."""
+"""Minimum time between updates of the node state that the heartbeat thread publishes."""
 
 LATE_MS = 50
-"""Lateness of a deadline at which waiting heartbeats are read first, so that a busy loop causes no suspicion."""
-YIELD_MS = 1
-"""Time left to the application between two steps when the engine has more work than fits into one."""
-HEARTBEAT_STEP_DELAY_S = 0.2
-"""Delay of the step after a heartbeat without effects. A deadline that it moved closer can be late by this much.
+"""If the timer fires this late, the driver reads received heartbeats before it processes timeouts.
 
-Each step wakes the process again, and on an idle node in a large cluster that costs more than the step itself.
+Otherwise a node with a busy event loop would suspect healthy members of being dead.
+"""
+YIELD_MS = 1
+"""Time for which the driver leaves the event loop to the application between two parts of a long engine operation."""
+HEARTBEAT_STEP_DELAY_S = 0.2
+"""Delay before the engine's deadline is recomputed after a received heartbeat that required no action.
+
+A timeout can be late by this much. Recomputing after every heartbeat would wake the process each time, and on an idle
+node in a large cluster the wake-up costs more than the computation.
 """
 
 WALL_CHECK_INTERVAL_S = 10.0
-"""Time between checks for a change of the wall clock, when no deadline triggers one earlier."""
+"""Maximum time between two checks of whether the system's wall clock has been changed."""
 WALL_STEP_MIN_MS = 3
-"""Smallest wall clock change that is passed to the engine. Cron occurrences are due with a larger margin."""
+"""Smallest change of the wall clock that is reported to the engine. Cron schedules tolerate a smaller error."""
 
 CallWithParams = Enqueue | PauseJobs
-"""The calls that carry arguments, which must be validated when they come from another process."""
+"""The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +146,7 @@ def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int
 
 
 class Driver:
-    """The link between one node's engine and its asyncio event loop."""
+    """The component that runs one node's engine on an asyncio event loop, and performs the engine's I/O."""
 
     def __init__(self, setup: DriverSetup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
         self.clock = setup.clock or Clock()
@@ -180,9 +186,9 @@ class Driver:
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Open the journal and the sockets, announce the node on this host, and push the cleanup onto `stack`.
+        """Open the journal and the sockets, and register the node so that other nodes on this host can find it.
 
-        Call `start` next.
+        The cleanup callbacks are pushed onto `stack`. Call `start` next.
 
         Raises:
             BindFailed: The node cannot listen on its address.
@@ -214,7 +220,7 @@ class Driver:
             self.clock.now_ms(),
             self._rng,
             profile=setup.profile,
-            set_seeds=seeds,
+            seeds=seeds,
             has_older_local_node=self._network.has_older_local_node,
             journal=self._journal is not None,
             calendar=cron.next_occurrence_ms,
@@ -247,12 +253,15 @@ class Driver:
         )
 
     def start_as_recovery_node(self) -> None:
-        """Start without tasks, and announce to peers that this node is about to leave."""
+        """Start as a temporary node that only hands off the jobs of a journal.
+
+        Peers are notified that it will leave.
+        """
         self._engine.become_recovery_node()
         self.start([])
 
     def start(self, specs: list[TaskSpec]) -> None:
-        """Start working with these tasks. Call this in the same loop iteration in which `open` returned."""
+        """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned."""
         self._running = True
         self._callers.open()
         self._network.listen()
@@ -263,7 +272,10 @@ class Driver:
         self._step(check_deadline=True)  # so that the engine knows the executor's capacity before the first call
 
     def _open_journal(self, open_journal: Callable[[int], Journal], now_ms: int) -> Journal:
-        """Open the journal in a thread, and store it here so that it is closed even if the caller is cancelled."""
+        """Open the journal and store it in the driver, so that it is closed even if `open` is cancelled.
+
+        This method runs in a thread.
+        """
         self._journal = journal = open_journal(now_ms)
         return journal
 
@@ -289,7 +301,7 @@ class Driver:
     def _on_written(self, ticket: int) -> None:
         """Report a finished journal write to the engine.
 
-        This schedules no step, because most writes are for jobs that already run or have no waiting caller.
+        No further processing is scheduled, because most writes concern jobs that already run or have no waiting caller.
         """
         if self._running:
             now_ms, more = self.clock.now_ms(), self._step_handle is not None
@@ -314,7 +326,7 @@ class Driver:
         self.wake()
 
     def leave(self, drain_s: float) -> asyncio.Future[Answer]:
-        """Drain for at most `drain_s` seconds. Calling it again sets a new deadline.
+        """Start a graceful shutdown that takes at most `drain_s` seconds. A second call replaces the deadline.
 
         Returns:
             A future that resolves to a `LeaveResult` once the node has left the cluster. The caller must still close
@@ -354,7 +366,7 @@ class Driver:
 
     @property
     def is_on_loop(self) -> bool:
-        """Whether the calling code runs in the thread of the loop, and the loop is running."""
+        """Whether the node's event loop is running, and the calling code is in that loop's thread."""
         return threading.get_ident() == self._thread and self._loop.is_running()
 
     @property
@@ -374,7 +386,10 @@ class Driver:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the node has joined and has resumed or given away each shard of its journal. Read it on the loop."""
+        """Whether the node has joined the cluster, and has either resumed or handed off each shard in its journal.
+
+        Read this property only on the node's event loop.
+        """
         return self._engine.is_stable
 
     def members(self) -> list[MemberStatus]:
@@ -388,10 +403,10 @@ class Driver:
         return self._engine.members(self.clock.now_ms())
 
     def _submit(self, ref: int, call: Call) -> None:
-        """Pass a local call to the engine.
+        """Pass a call from this process to the engine.
 
-        A caller that is answered at once may submit more calls before any job starts. If the caller has to wait and the
-        node was idle, pending work is processed now and not in the next step.
+        If the engine answers at once, its remaining work is left for later, so that the caller can submit more calls
+        before any job starts. If the caller has to wait and the node was idle, that work is done immediately.
         """
         engine, now_ms = self._engine, self.clock.now_ms()
         if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
@@ -416,13 +431,13 @@ class Driver:
         return self._executor.waiting()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that frees the worker slot of a job in a thread while it waits for another job."""
+        """Return a context manager that frees the current job's worker slot while its thread waits for another job."""
         return self._executor.waiting_sync()
 
     # --- test support -------------------------------------------------------------------------------------------------
 
     def idle_until_ms(self) -> int | None:
-        """Return the node clock time at which there is work again, or None if there is work now."""
+        """Return the time on the node's clock at which the node next has work to do, or None if it has work now."""
         is_busy = (
             self._step_handle is not None
             or self._callers.has_batches
@@ -444,15 +459,15 @@ class Driver:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule a step, unless one is already scheduled."""
+        """Schedule `_step`, which passes pending work to the engine, unless it is already scheduled."""
         if self._step_handle is None and self._running:
             self._step_handle = self._loop.call_soon(self._step)
             self._is_idle = False
 
     def _step(self, *, check_deadline: bool = False) -> None:
-        """Pass batched calls and executor reports to the engine, and apply its effects.
+        """Pass the batched calls, and the reports of started and finished jobs, to the engine. Then apply its effects.
 
-        With `check_deadline`, also process due timeouts and set the alarm.
+        With `check_deadline`, also process the timeouts that are due, and set the timer for the next deadline.
         """
         if not self._running:  # a worker may run a step after the driver has stopped
             return
@@ -484,7 +499,7 @@ class Driver:
             self._alarm.check_soon(now_ms)
 
     def _check_deadline(self) -> None:
-        """Process due timeouts, set the alarm for the next deadline, and refresh the heartbeat snapshot."""
+        """Process due timeouts, set the timer for the next deadline, and update the heartbeat's contents."""
         engine, now_ms = self._engine, self.clock.now_ms()
         if engine.has_more:
             self._apply_effects(engine.process_pending(now_ms))
@@ -506,7 +521,7 @@ class Driver:
         self._wall_timer = self._loop.call_later(WALL_CHECK_INTERVAL_S, self._on_wall_timer)
 
     def _sync_wall_clock(self, now_ms: int) -> None:
-        """Notify the engine if the wall clock has been set, so that cron tasks follow it."""
+        """Notify the engine if the system's wall clock has been changed, so that cron tasks follow the new time."""
         wall_offset_ms = self.clock.wall_offset_ms()
         if wall_offset_ms is not None and abs(wall_offset_ms - self._wall_offset_ms) >= WALL_STEP_MIN_MS:
             self._wall_offset_ms = wall_offset_ms
@@ -564,12 +579,12 @@ class Driver:
             self._apply_and_wake(self._engine.handle_connection_lost(incarnation, self.clock.now_ms()))
 
     def probed(self, incarnation: Incarnation, result: ProbeResult) -> None:
-        """Handle the result of a connection probe of a peer's endpoint."""
+        """Handle the result of a check of whether a peer still accepts connections at its endpoint."""
         if self._running:
             self._apply_and_wake(self._engine.handle_probe_result(incarnation, result, self.clock.now_ms()))
 
     def seeds(self, endpoints: list[str]) -> None:
-        """Pass the current seed endpoints to the engine."""
+        """Give the engine the current seed endpoints, which are the addresses at which it looks for other nodes."""
         if self._running:
             self._apply_and_wake(self._engine.set_seeds(endpoints, self.clock.now_ms()))
 
@@ -612,7 +627,7 @@ class Driver:
         )
 
     def _validate_requests(self, frame: Frame) -> Frame:
-        """Return the frame without requests that have invalid arguments, and send a refusal for each of those."""
+        """Refuse the requests whose task arguments are invalid, and return a copy of the frame without them."""
         accepted: list[Message] = []
         for message in frame.messages:
             if not isinstance(message, ClientRequest) or not isinstance(message.call, CallWithParams):
@@ -629,7 +644,10 @@ class Driver:
         return replace(frame, messages=accepted)
 
     def _apply_effects(self, effects: list[Effect]) -> bool:
-        """Apply the engine's effects in order. Return whether a job starts now, in which case a step will follow."""
+        """Perform the actions that the engine has requested, in order. Return whether one of them starts a job now.
+
+        If a job starts, `_step` is certain to run afterwards.
+        """
         starts_job = False
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:
@@ -663,5 +681,5 @@ class Driver:
         self._setup.on_event(event)
 
     def update_listening(self) -> None:
-        """Let the engine emit routine job events only if the log or a listener would use them."""
+        """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
         self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.has_job_listeners()

@@ -20,7 +20,7 @@ from .task import Task
 
 
 def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
-    """Validate a client's call, and return it with its command-line arguments parsed.
+    """Validate a client's call. Return the call in a form in which argument values from the command line are parsed.
 
     Arguments for a task that this node does not have cannot be checked here, and pass through unchanged.
 
@@ -42,7 +42,10 @@ def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -
 
 
 def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
-    """Refuse sensitive arguments, which a client cannot recognize if it knows the task only by name."""
+    """Raise `ParamsInvalid` if a client tries to store a schedule that has sensitive arguments.
+
+    The client cannot check this itself if it knows the task only by name.
+    """
     for _, encoded in call.jobs:
         params = _decode_params(encoded)
         match params:
@@ -77,5 +80,5 @@ def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
 def _decode_params(encoded: bytes) -> dict[str, Any]:
     params = decode(encoded)
     if not isinstance(params, dict):
-        raise ParamsInvalid("the arguments must be a mapping of names to values")
+        raise ParamsInvalid("the arguments of a job must be a mapping of names to values")
     return cast("dict[str, Any]", params)

@@ -451,7 +451,7 @@ def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
     )
     assert succeeded
     assert client.calls == [PauseJobs("add", codec.encode({"n": 7}, "params"), for_ms, False, {"n": "7"})]
-    assert "no reply from web-2: they may still start such jobs" in capsys.readouterr().err
+    assert "no reply from web-2: these members may still start jobs" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("duration", ["0", "1w", "-1h", "h", "9999999d"])

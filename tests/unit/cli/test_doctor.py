@@ -85,7 +85,8 @@ def test_healthy_setup_has_only_ok_findings() -> None:
         *("node web-1", "node web-2", "cluster"),
     ]
     assert (
-        finding_for("cluster", observations(results={ONE: WEB_1})).found == "2 members, and all responding nodes agree"
+        finding_for("cluster", observations(results={ONE: WEB_1})).found
+        == "2 members, and all responding nodes agree on the member list"
     )
 
 
@@ -201,7 +202,7 @@ def test_stale_entry_is_reported_once_as_a_warning() -> None:
     assert isinstance(observed.setup, SetupState)
     assert stale_entries(observed.setup) == [entries]
     result = finding_for("entry web-9", observed)
-    assert (result.level, result.advice) == ("warning", "zhero doctor --fix removes it")
+    assert (result.level, result.advice) == ("warning", "`zhero doctor --fix` removes the file")
     assert "42" in result.found
     assert [item for item in evaluate(observed) if item.what == "node web-9"] == []
 

@@ -72,15 +72,15 @@ def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        ("chmod key", "read by others"),
-        ("chmod list", "written by others"),
+        ("chmod key", "read by other users"),
+        ("chmod list", "written by other users"),
         ("a secret", "must contain exactly one key"),
         ("cut", "must contain exactly one key"),
         ("none", "can't be read"),
         ("no list", "can't be read"),
         ("not a key", "not a public key"),
         ("not among them", "public key of .* is missing"),
-        ("too many", "are required"),
+        ("too many", "it must have 1 to"),
     ],
 )
 def test_invalid_key_file_or_allow_list_is_refused(damage: str, message: str, tmp_path: Path) -> None:
@@ -127,9 +127,9 @@ def test_settings_accept_key_file_instead_of_a_secret(tmp_path: Path, monkeypatc
     with pytest.raises(ConfigError, match="keep one"):
         resolve(secret=generate(), key_file=tmp_path / "key", allow=public)
     (tmp_path / "zhero.toml").unlink()
-    with pytest.raises(ConfigError, match="needs allow"):
+    with pytest.raises(ConfigError, match="needs `allow`"):
         resolve(key_file=tmp_path / "key")
-    with pytest.raises(ConfigError, match="needs key_file"):
+    with pytest.raises(ConfigError, match="needs `key_file`"):
         resolve(allow=public)
     monkeypatch.setenv("ZHERO_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.setenv("ZHERO_ALLOW", f"{public},{tmp_path / 'allow'}")

@@ -172,7 +172,7 @@ def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog:
         node = Node([], cluster="auth-test", secret_file=file)
         node.start()
         node.stop()
-        assert len([text for text in caplog.messages if "can be read by others" in text]) == warning_count
+        assert len([text for text in caplog.messages if "can be read by other users" in text]) == warning_count
 
 
 def test_running_node_restores_and_refreshes_the_key_file(tmp_path: Path) -> None:

@@ -326,7 +326,7 @@ class Exact(datetime):
 
 
 def test_subclass_that_would_lose_precision_is_rejected() -> None:
-    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this Exact cannot be sent: it has sub-microsecond"):
+    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this Exact cannot be sent: the value has sub-micro"):
         encode({"at": Exact(2026, 1, 1)}, "params")
 
 

@@ -116,11 +116,11 @@ def test_discard_records_the_traceback_of_its_cause() -> None:
 
 
 def test_ineffective_retry_options_are_rejected() -> None:
-    with pytest.raises(TaskInvalid, match=r"retry_on has no effect with retries=0: set retries too"):
+    with pytest.raises(TaskInvalid, match=r"`retry_on` has no effect with retries=0: set `retries` too"):
         task(retry_on=ConnectionError)(in_a_thread.__wrapped__)
     origin: dict[str, Any] = {"name": "x", "description": "", "scope": "any", "frequency": 0, "discard_on": ValueError}
     dict_task = task_from({**origin, "run": in_a_thread.__wrapped__, "executor": "process"})
-    with pytest.raises(TaskInvalid, match=r"decorate it with @zhero\.task"):
+    with pytest.raises(TaskInvalid, match=r"decorate the function with @zhero\.task"):
         dict_task.handler(None)
 
 

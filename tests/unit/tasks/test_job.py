@@ -142,7 +142,7 @@ def test_run_at_in_the_past_means_now(run_at: float) -> None:
 
 @pytest.mark.parametrize("run_in", [NOW_S, NOW_MS, datetime(2030, 1, 1, tzinfo=UTC)])
 def test_timestamp_as_run_in_suggests_run_at(run_in: Any) -> None:
-    with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use run_at$"):
+    with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use `run_at`$"):
         NO_OPTIONS.updated(run_in=run_in)
 
 
@@ -288,7 +288,7 @@ def test_lost_child_job_error_names_its_member() -> None:
     outcomes = Outcomes.of([child_result("a", 1, SUCCEEDED), child_result("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
-    assert str(error) == "tick is lost: b died or left before it finished (job 17)"
+    assert str(error) == "tick is lost: b died or left before it finished the job (job 17)"
     assert (error.job_id, outcomes.ok) == ("17", False)
 
 
@@ -547,7 +547,7 @@ def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
         ({"name": "where", "runAt": 1e18}, ParamsInvalid, "ten years"),
         ({"name": "where", "toAnnounce": "no"}, ParamsInvalid, "announce='no'"),
         ({"name": "where", "runAtt": 5}, ParamsInvalid, "'runAtt'; did you mean run_at"),
-        ({"name": "where", "params": 5}, ParamsInvalid, "params must be a dict, not a int"),
+        ({"name": "where", "params": 5}, ParamsInvalid, "`params` must be a dict, not a int"),
         ({"name": "where", "params": {"a": 1}}, ParamsInvalid, "task where: unexpected argument 'a'"),
         ({"name": "sendEmail"}, ParamsInvalid, "'to' is missing"),
         ({"name": "sendEmail", "params": {"to": object()}}, ParamsInvalid, r"params\['to'\]"),

@@ -48,7 +48,7 @@ def test_in_order_implies_a_concurrency_of_one() -> None:
     def deploy() -> None: ...
 
     assert deploy.spec.limits == (CoreLimit("deploy()", 1, in_order=True),)
-    with pytest.raises(TaskInvalid, match=r"^task deploy: in_order runs one job at a time"):
+    with pytest.raises(TaskInvalid, match=r"^task deploy: `in_order` runs one job at a time"):
         zhero.task(in_order=True, max_running=2, name="deploy")(print)
 
 

@@ -232,7 +232,7 @@ def test_imported_task_belongs_to_its_defining_file(app: Path) -> None:
         ("@task(frequncy=5)\ndef tick(): ...\n", "task tick: unknown option 'frequncy'"),
         ("class Tick(Task):\n    scope = 'some'\n    def run(self): ...\n", "class Tick: scope='some'"),
         ("class Tick(Task):\n    def run(self): ...\n", "class Tick: name is missing"),
-        ("class Tick(Task):\n    name = 'tick'\n", "class Tick: run is missing"),
+        ("class Tick(Task):\n    name = 'tick'\n", "class Tick: the method `run` is missing"),
         (
             "class Tick(Task):\n    name = 'tick'\n    def run(self): ...\n    def __init__(self, n): ...\n",
             "class Tick: cannot be instantiated without arguments",
@@ -321,7 +321,7 @@ def test_invalid_list_element_is_rejected() -> None:
 
 def test_duplicate_name_error_names_both_list_positions() -> None:
     other = task(name="listed")(lambda: None)
-    with pytest.raises(TaskDuplicate, match=r"item 1 of the list and in item 3"):
+    with pytest.raises(TaskDuplicate, match=r"item 1 of the list of tasks and in item 3"):
         load([listed, Listed, other])
 
 

@@ -217,7 +217,7 @@ def by_position(to: str, /) -> None: ...
         (with_callback, "return or raise instead of using a callback"),
         (with_more, "more would never be passed"),
         (by_position, "remove the '/'"),
-        (5, "cannot inspect its parameters"),
+        (5, "cannot inspect the function's parameters"),
     ],
 )
 def test_function_with_unreachable_parameters_is_rejected(function: Any, message: str) -> None:

@@ -213,7 +213,7 @@ def test_class_without_name_or_run_fails_at_instantiation() -> None:
 
     with pytest.raises(TaskInvalid, match=r"class .*Nameless: name is missing"):
         Nameless()
-    with pytest.raises(TaskInvalid, match=r"class .*Idle: run is missing"):
+    with pytest.raises(TaskInvalid, match=r"class .*Idle: the method `run` is missing"):
         Idle()
 
 
@@ -283,7 +283,7 @@ def test_executor_depends_on_option_and_function_kind(function: Callable[..., An
     [
         (plain_function, "async", "would block the event loop"),
         (async_function, "thread", "cannot run in a thread"),
-        (with_api, "process", "cannot take api"),
+        (with_api, "process", "cannot take the parameter `api`"),
         (lambda: None, "process", "top level of a module"),
     ],
 )
@@ -354,7 +354,7 @@ def test_child_process_finds_the_task_by_import_path(defined_task: Task, params:
 
 def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
     defined_task = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
-    with pytest.raises(TaskInvalid, match="decorate it with"):
+    with pytest.raises(TaskInvalid, match="decorate the function with"):
         defined_task.handler(None)
 
 

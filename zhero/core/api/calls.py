@@ -1,8 +1,8 @@
 """The entry point for calls from the node's own process, from clients and from other members.
 
 `Calls` passes each call to its handler. Until the node has joined the cluster and knows which shards it has, calls are
-deferred, except for cluster-wide queries. Deferred calls have the same bounds as queued jobs, and further ones are
-refused.
+deferred, except for cluster-wide queries. Deferred calls are subject to the same limits as queued jobs, and a call that
+exceeds these limits is refused.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from .schedule_calls import ScheduleCalls
 
 _OWNER_CALLS = (Enqueue, StopTask, StartTask)
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
-"""The calls on the fast path of a job. Any other call makes the engine run all components."""
+"""The calls that the engine handles on its fast path. After any other call, the engine runs all its components."""
 
 
 class Calls:
-    """The dispatcher of calls to their handlers."""
+    """Receives the calls to the engine (enqueue, cancel, list and so on), and passes each call to its handler."""
 
     def __init__(
         self,
@@ -163,7 +163,7 @@ class Calls:
         return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 
     def _defer(self, caller: Caller, call: Call) -> None:
-        """Store a call until the node is ready, which can take long. Refuse it if too many calls are deferred."""
+        """Store a call until the node is ready to handle it. Refuse the call if too many calls are already waiting."""
         limits, count, size = self._limits, self._deferred_count, self._deferred_bytes
         if isinstance(call, Enqueue):
             count += len(call.jobs)
@@ -179,7 +179,7 @@ class Calls:
             self._deferred_count, self._deferred_bytes = count, size
 
     def handle_peer_request(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
-        """Answer a call from another member. Such a call is never forwarded again."""
+        """Answer a call that another member has forwarded to this node. The call is never forwarded a second time."""
         if type(message.call) not in _FAST_PATH_CALLS:
             self._outbox.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):
@@ -205,7 +205,10 @@ class Calls:
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
-        """Handle the call if this node is the owner (`to_owner`) or the job's primary. Return whether it did."""
+        """Handle the call if this node is responsible for it, and return whether the call was handled.
+
+        If `to_owner` is true, the owner of the delayed queue is responsible. Otherwise the job's primary is.
+        """
         if to_owner:
             if not self._ownership.is_local:
                 return False
@@ -221,11 +224,13 @@ class Calls:
         return True
 
     def _has_job(self, job: JobId) -> bool:
-        """Return whether the job is in a local shard, or is part of a handoff."""
+        """Return whether the job is in a local shard, or in a shard that is moving to or from this node."""
         return self._shards.find_job(job) is not None or self._is_moving(job)
 
     def abandon(self, caller: Caller) -> None:
-        """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""
+        """Drop the state of a caller that no longer waits for an answer. Its deferred enqueue calls are still carried
+        out.
+        """
         self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
         self._waiters.remove(caller)
         self.routing.abandon(caller)
@@ -240,7 +245,7 @@ class Calls:
             self.handle_call(caller, call, now_ms)
 
     def reroute(self, caller: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
-        """Forward the call of a caller that was waiting here for a job that now has another primary."""
+        """Forward a waiting call for the result or cancellation of `job`, because the job now has another primary."""
         if isinstance(caller, PeerCaller):
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
@@ -251,7 +256,7 @@ class Calls:
         self._cluster.process_pending(now_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Time out enqueues that wait for replication, and send the next pages of listings."""
+        """Time out the enqueue calls that wait for replication, and send the next pages of job listings."""
         self._pages.tick(now_ms)
         self._replies.tick(now_ms)
 
@@ -271,6 +276,9 @@ class Calls:
         self.routing.handle_member_removed(incarnation, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Repeat the forwarded calls, and complete the open queries without the missing answers."""
+        """Send the forwarded calls again after this node has rejoined.
+
+        Cluster-wide queries that are in progress are completed without the answers that are still missing.
+        """
         self.routing.reset_after_rejoin(now_ms)
         self._gather.reset_after_rejoin()

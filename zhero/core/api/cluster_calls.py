@@ -1,4 +1,4 @@
-"""The handlers of calls that involve every member: listings, counts, statistics, status and pauses."""
+"""The handlers of calls that involve every member: job listings, counts, statistics, status, pause and resume."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ClusterCalls:
     """The handlers of cluster-wide calls.
 
     Args:
-        on_paused: Applies a change of the pauses on this node.
+        on_paused: Applies changed pause rules on this node.
     """
 
     def __init__(
@@ -115,7 +115,9 @@ class ClusterCalls:
         self._pages.send(self._own_pages(call), add_page, now_ms)
 
     def pause(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
-        """Pause or resume jobs in the whole cluster, and answer once the other members know."""
+        """Pause or resume jobs in the whole cluster, and answer the caller when the other members have received the
+        change.
+        """
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
         update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
@@ -126,13 +128,16 @@ class ClusterCalls:
                 caller,
                 Refused(
                     Refusal.PARAMS_INVALID,
-                    "the pause is invalid: its filter is too large or its duration is out of range",
+                    "cannot pause the jobs: the argument filter is too large or the duration is out of range",
                 ),
             )
         elif pauses.lacks_capacity_for(update):
             self._replies.send(
                 caller,
-                Refused(Refusal.QUEUE_FULL, f"the cluster has {PAUSES_MAX_COUNT} pauses, resume some tasks first"),
+                Refused(
+                    Refusal.QUEUE_FULL,
+                    f"the cluster already has the maximum of {PAUSES_MAX_COUNT} pause rules; resume some tasks first",
+                ),
             )
         elif call.is_lifted and all(
             (active.task, active.where) != (update.task, update.where) for active in pauses.active
@@ -159,7 +164,7 @@ class ClusterCalls:
             self._outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def forget_caller(self, caller: Caller) -> None:
-        """Stop tracking the pause of a caller that no longer waits."""
+        """Forget a caller that no longer waits for the confirmation of its pause or resume call."""
         self._pausing.pop(caller, None)
 
     def process_pending(self, now_ms: int) -> None:
@@ -169,7 +174,10 @@ class ClusterCalls:
             self._send_merged(caller, answer, now_ms)
 
     def _send_merged(self, caller: Caller, answer: Answer, now_ms: int) -> None:
-        """Send the merged answer to the caller. A client receives a long listing in several pages."""
+        """Send the combined answer of all members to the caller.
+
+        A client receives a long job listing in several pages.
+        """
         if caller in self._pausing and isinstance(answer, JobCounts):
             del self._pausing[caller]
             answer = ActionResult(True, answer.unreachable)

@@ -1,8 +1,8 @@
 """This node's answers to queries about jobs, counts and statistics, built from the current state of its shards.
 
-Each job is counted in exactly one queue: global (ready), local (assigned but not started), delayed (including retry
-waits and the next occurrence of each schedule) or processing (started). A broadcast job that has been split is in no
-queue, but its child jobs are. The jobs of a dead primary are counted by the member that is to take them over.
+Each job is counted in exactly one queue: global (ready), local (assigned but not started), delayed (including jobs that
+wait for a retry, and the next run of each schedule) or processing (started). A broadcast job that has been split is in
+no queue, but its child jobs are. The jobs of a dead primary are counted by the member that is to take them over.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Inspection:
     # --- lists ----------------------------------------------------------------------------------------------------
 
     def find(self, call: FindJob, upcoming: JobInfo | None) -> JobList | Refused:
-        """Look up one job. `upcoming` is the next occurrence of a schedule, if that is the requested job."""
+        """Look up one job. If the job is the next run of a schedule and does not exist yet, `upcoming` describes it."""
         info = upcoming or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
@@ -116,13 +116,17 @@ class Inspection:
         return list_pages(call, [*self._orphaned_shards(), *[log.shard for log in self._shards]], upcoming, page_bytes)
 
     def _all_shards(self) -> list[Shard]:
-        """Return the local shards and the orphaned shards for which this node answers."""
+        """Return this node's shards, and the replicas whose primary is gone and whose jobs this
+        node reports instead.
+        """
         return [*[log.shard for log in self._shards], *self._orphaned_shards()]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
     def count(self, upcoming_count: int) -> JobCounts:
-        """Count the jobs in each queue. `upcoming_count` next occurrences of schedules are counted as delayed."""
+        """Count the jobs in each queue. `upcoming_count`, the number of future scheduled runs, is added to the delayed
+        jobs.
+        """
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
@@ -185,7 +189,7 @@ class Inspection:
         )
 
     def _is_safe_backup(self, backup: tuple[Incarnation, BackupState]) -> bool:
-        """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
+        """Return whether a backup has an in-sync replica and will remain in the cluster for longer than this node."""
         member, local = self._member_list.get(backup[0]), self._member_list.local
         stays_longer = member is not None and (
             not member.is_leaving or (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
@@ -193,7 +197,7 @@ class Inspection:
         return stays_longer and backup[1].acked_index >= 0
 
     def missing(self) -> dict[str, int]:
-        """Return an upper bound of the number of ready jobs for each task that no member has."""
+        """Count the ready jobs of each task that no member defines. The counts may include cancelled jobs."""
         missing: dict[str, int] = {}
         for log in self._shards:
             for (task, _), count in log.shard.waiting_work().items():
@@ -203,7 +207,7 @@ class Inspection:
 
 
 def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
-    """Describe a finished job, of which only the id and the outcome remain."""
+    """Return a `JobInfo` for a finished job. Only the job's id and outcome are still known."""
     outcome = shard.results.outcome(job)
     return JobInfo(
         job=job,

@@ -1,7 +1,8 @@
 """Job listings, built in pages so that a long list does not block the application's event loop.
 
 `list_pages` yields the pages of an answer and takes a bounded time for each. `PagedAnswers` builds and sends one page
-per tick. A listing is not a snapshot: changes to jobs while it is built may or may not appear in it.
+per iteration of the event loop. A listing is not a snapshot: changes to jobs while it is built may or may not appear in
+it.
 """
 
 from __future__ import annotations
@@ -17,9 +18,12 @@ from ..schema.requests import JobList, ListJobs, estimate_job_bytes
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SCAN_COUNT = 2_000
-"""How many jobs are examined for one page."""
+"""How many jobs are examined for one page of a job listing."""
 QUICK_SCAN_COUNT = 8_000
-"""How many jobs are examined for one page once the limit is reached, when most jobs can be rejected cheaply."""
+"""How many jobs are examined for one page of a job listing after the requested number of jobs has been found.
+
+The number is higher than `SCAN_COUNT` because most further jobs can be rejected cheaply.
+"""
 
 Pages = Iterator[tuple[JobList, bool]]
 """The pages of an answer, each with a flag that is true if more pages follow."""
@@ -28,14 +32,17 @@ SendPage = Callable[[JobList, bool, int], None]
 
 
 class PagedAnswers:
-    """The answers that still have pages to send; at most one for each query."""
+    """Sends long job listings one page at a time, so that they do not block the event loop."""
 
     def __init__(self) -> None:
         self._unfinished: list[tuple[Pages, SendPage, Caller | None]] = []
         self._at_ms = 0
 
     def send(self, pages: Pages, send_page: SendPage, now_ms: int, receiver: Caller | None = None) -> None:
-        """Send the first page now, and the remaining pages on later ticks. `receiver` is the caller, if known."""
+        """Send the first page of a job listing now, and the remaining pages in later calls of `tick`.
+
+        `receiver` is the caller that gets the pages, if it is known.
+        """
         page, more = next(pages)
         if more:
             self._unfinished.append((pages, send_page, receiver))
@@ -51,16 +58,19 @@ class PagedAnswers:
             self.send(pages, send_page, now_ms, receiver)
 
     def is_sending_to(self, caller: Caller) -> bool:
-        """Return whether pages are being sent to this caller. A second answer would be interleaved with them."""
+        """Return whether a job listing is still being sent to `caller`.
+
+        If so, a second listing must not be started, because the pages of both would be mixed.
+        """
         return any(receiver == caller for _, _, receiver in self._unfinished)
 
     def deadline_ms(self) -> int | None:
-        """Return when the next page is due, or None if there is none."""
+        """Return the time at which the next page of a job listing is due, or None if no listing is being sent."""
         return self._at_ms if self._unfinished else None
 
 
 def list_pages(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield the pages of a listing. Only the last page has the total.
+    """Yield the pages of a job listing. Only the last page contains the total number of matching jobs.
 
     Args:
         upcoming: The next occurrence of each schedule.
@@ -115,7 +125,10 @@ def _list_all(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], 
 
 
 def _list_first(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield the first `call.limit` matching jobs in sort order. Empty pages are yielded during the scan."""
+    """Yield pages with the first `call.limit` matching jobs, in sort order.
+
+    While the shards are being scanned, empty pages are yielded so that the event loop can run.
+    """
     after, limit = call.after, call.limit
     occurrences = {info.job: info for info in upcoming if _matches(info, call)}
     first = nsmallest(

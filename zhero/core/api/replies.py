@@ -14,7 +14,9 @@ from ..schema.requests import Accepted, Answer, Refusal, Refused
 
 
 class Replies:
-    """The sender of answers. It tracks at most one unreplicated enqueue per caller.
+    """Sends answers to callers, either at once or when the change is replicated.
+
+    Each caller can have at most one enqueue call that waits for replication.
 
     Args:
         correct_refusal: Adjusts a refusal for a call that was forwarded before; see `Routing.correct_refusal`.
@@ -46,9 +48,9 @@ class Replies:
         log.when_committed(self._limits.backups, partial(self.send, caller, answer))
 
     def accept(self, log: ShardLog, caller: Caller, answer: Accepted, backups: int, now_ms: int) -> None:
-        """Send `Accepted` once `backups` backups have the jobs, or `NOT_ACCEPTED` after `accept_timeout`.
+        """Answer an enqueue call with `Accepted` as soon as the given number of backups have stored the jobs.
 
-        The jobs stay in the shard after a timeout.
+        If that takes longer than `accept_timeout`, answer `NOT_ACCEPTED`. The jobs then stay in the shard and may run.
         """
         if log.is_committed(backups):
             self.send(caller, answer)
@@ -63,19 +65,19 @@ class Replies:
             self.send(caller, answer)
 
     def tick(self, now_ms: int) -> None:
-        """Time out the enqueues that have waited too long for replication."""
+        """Answer `NOT_ACCEPTED` to the enqueue calls that have waited too long for replication."""
         for caller, (until_ms, answer) in list(self._accepting.items()):
             if now_ms >= until_ms:
                 del self._accepting[caller]
                 self.send(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))
 
     def deadlines_ms(self) -> list[int]:
-        """Return the deadline of each enqueue that waits for replication."""
+        """Return the deadline of each enqueue call that is waiting for its jobs to be replicated."""
         return [until_ms for until_ms, _ in self._accepting.values()]
 
     @property
     def has_pending(self) -> bool:
-        """Whether any enqueue waits for replication."""
+        """Whether any enqueue call is waiting for its jobs to be replicated."""
         return bool(self._accepting)
 
     def forget_caller(self, caller: Caller) -> None:
@@ -83,7 +85,7 @@ class Replies:
         self._accepting.pop(caller, None)
 
     def forget_member(self, incarnation: Incarnation) -> None:
-        """Drop the pending answers of a member that has left."""
+        """Drop the unsent answers to calls that were forwarded by a member which is now gone."""
         for caller in [
             pending_caller
             for pending_caller in self._accepting

@@ -1,11 +1,11 @@
 """Forwarding of calls to the member that can answer them.
 
-A call about the delayed shard goes to the owner. A call about a job goes to all members, because there is no index of
-which primary has which job; all but the primary reply that they do not know it. If the member that should answer dies
-or hands its shard off, the call is sent again under a new ref.
+A call about the delayed queue goes to the owner of that queue. A call about a job goes to all members, because there is
+no index of which primary has which job. All members except the primary reply that they do not know the job. If the
+member that should answer dies or hands its shard off, the call is sent again with a new request id.
 
-"Unknown job" is final at once in a stable cluster. Shortly after a member has joined or left, the job may be moving
-between primaries, so the call is repeated for a while.
+In a stable cluster, the answer "unknown job" is passed to the caller at once. Shortly after a member has joined or
+left, the job may be moving between primaries, so the call is repeated for a while.
 
 There is one pending request for each waiting caller.
 """
@@ -38,14 +38,23 @@ from ..schema.requests import (
 )
 
 UNSURE_MS = 6_000
-"""How long after a member's departure an "unknown job" answer is not trusted."""
+"""How long after a member has died or left a call is retried if all members answer "unknown job".
+
+During this time, the job may be moving to a new primary.
+"""
 RETRY_MS = 250
 JOIN_GRACE_MS = 1_000
-"""How long after a member has joined more members, with more jobs, are expected to join."""
+"""How long after a member has joined a call for a result is retried if all members answer "unknown job".
+
+During this time, more members are likely to join, and one of them may have the job.
+"""
 FIRST_REF = 1 << 48
-"""The first ref that this module uses. Lower refs belong to `gather.py`."""
+"""The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
-"""Refusals that concern the member, not the request. An owner that is stopping will soon have a successor."""
+"""Refusals after which the call is tried again, because another member may accept it.
+
+This includes LEAVING: if the owner of the delayed queue is stopping, another member will soon replace it.
+"""
 
 
 @dataclass(slots=True)
@@ -57,7 +66,7 @@ class _PendingRequest:
         sent_at_ms: When the call was last sent.
         retry_at_ms: When to send the call again if there is no answer by then.
         unsure_since_ms: Since when the job may have been moving between primaries.
-        may_run: An earlier owner received the call and did not answer.
+        may_run: Whether the call may have been carried out by a member that received it and did not answer.
     """
 
     caller: Caller
@@ -71,9 +80,10 @@ class _PendingRequest:
     may_run: bool = False
 
     def correct_refusal(self, answer: Answer) -> Answer:
-        """Turn the refusal of an enqueue into `NOT_ACCEPTED` if an earlier owner may have accepted the jobs.
+        """Return `NOT_ACCEPTED` instead of a refusal of an enqueue call, if the jobs may have been accepted after all.
 
-        That owner may have stored the jobs, or may do so when it wakes up, so they can still run.
+        This is the case if an earlier owner of the delayed queue received the call and did not answer. That node may
+        have stored the jobs, or may still do so, and then the jobs can run. Any other answer is returned unchanged.
         """
         if not self.may_run or not isinstance(self.call, Enqueue) or not isinstance(answer, Refused):
             return answer
@@ -83,10 +93,10 @@ class _PendingRequest:
 
 
 class Routing:
-    """The router that gets each call answered by the owner or by the job's primary.
+    """Forwards each call to the member that can answer it: the job's primary, or the owner of the delayed queue.
 
     Args:
-        owner: Returns the owner of the delayed shard, or None if it is unknown.
+        owner: Returns the owner of the delayed queue, or None if the owner is unknown.
         try_locally: Handles a call on this node if possible, and returns whether it did.
         has_job: Returns whether this node has a job, even if the job's primary is not decided yet.
         reply: Sends an answer to a caller.
@@ -116,7 +126,10 @@ class Routing:
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
-        """Handle the call locally, or forward it to the owner (`to_owner`) or to the job's primary."""
+        """Handle the call on this node if possible, and otherwise forward it.
+
+        The call goes to the owner of the delayed queue if `to_owner` is true, and otherwise to the job's primary.
+        """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
         self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
@@ -147,12 +160,18 @@ class Routing:
             self._retry_or_refuse(self._ref, request, now_ms)
 
     def correct_refusal(self, caller: Caller, answer: Answer) -> Answer:
-        """Correct a local answer to a call that was forwarded before; see `_PendingRequest.correct_refusal`."""
+        """Return the answer to send for a call that this node has handled itself after first forwarding it.
+
+        A refusal becomes `NOT_ACCEPTED` if the other member may have accepted the jobs; see
+        `_PendingRequest.correct_refusal`.
+        """
         request = self._local_attempt
         return answer if request is None or request.caller != caller else request.correct_refusal(answer)
 
     def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> bool:
-        """Handle a member's answer. Return False if the ref does not belong to this module."""
+        """Handle a member's answer to a forwarded call. Return False if the answer belongs to a cluster-wide query
+        instead.
+        """
         if message.ref < FIRST_REF:
             return False
         request = self._requests.get(message.ref)
@@ -176,10 +195,11 @@ class Routing:
         return True
 
     def _mark_unsure(self, request: _PendingRequest, since_ms: int, now_ms: int) -> None:
-        """Record that the job may have moved since `since_ms`, possibly to a member that has already denied having it.
+        """Record that the requested job may have been moving between primaries since `since_ms`.
 
-        A call for a result or a checkpoint is safe to repeat, so it is sent again without waiting for slow members.
-        Other calls are not, because the second answer would reflect the effect of the first call.
+        The job may now be on a member that has already answered "unknown job". A call that waits for a result or saves
+        a checkpoint is safe to repeat, so it is sent again without waiting for slow members. Other calls are not
+        repeated yet, because the second answer would reflect the effect of the first call.
         """
         request.unsure_since_ms = since_ms
         if isinstance(request.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < UNSURE_MS:
@@ -217,7 +237,7 @@ class Routing:
             self._forget(ref)
 
     def _forget(self, ref: int) -> _PendingRequest:
-        """Remove and return a pending request. If members wait for a result on its behalf, ask them to stop."""
+        """Remove and return a forwarded request. If it waits for a job's result, notify the members to drop it too."""
         request = self._requests.pop(ref)
         if isinstance(request.call, AwaitResult):
             for incarnation in request.awaiting:
@@ -227,7 +247,7 @@ class Routing:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_added(self, now_ms: int) -> None:
-        """Record that a member has joined. More members that this node does not know yet may follow."""
+        """Record the time at which a member joined. For a short while, "unknown job" answers are not trusted."""
         self._joined_at_ms = now_ms
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
@@ -249,11 +269,11 @@ class Routing:
         return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
 
     def expect_returning_member(self, now_ms: int) -> None:
-        """Retry "unknown job" answers for a while, because a former member may be coming back."""
+        """Retry calls that are answered with "unknown job" for a while, because a returning member may have the job."""
         self._gone_at_ms = now_ms
 
     def resend_to_new_owner(self, now_ms: int) -> None:
-        """Send the requests that wait for the previous owner to the new owner."""
+        """Send the unanswered calls for the previous owner of the delayed queue to the queue's new owner."""
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -263,7 +283,9 @@ class Routing:
                 self._send(request, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Schedule all pending requests to be sent again, because the links to all members were reset."""
+        """Schedule all forwarded calls to be sent again, because this node has rejoined and its
+        connections were reset.
+        """
         self._gone_at_ms = now_ms
         for request in self._requests.values():
             request.may_run = request.may_run or bool(request.awaiting)
@@ -274,7 +296,7 @@ class Routing:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
-        """Repeat the requests whose retry is due, and time out requests to the owner."""
+        """Send the forwarded calls whose retry is due, and time out the calls to the owner of the delayed queue."""
         for ref, request in list(self._requests.items()):
             if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):
@@ -290,9 +312,10 @@ class Routing:
                 self._retry_or_refuse(ref, request, now_ms)
 
     def _awaits_primary(self, request: _PendingRequest) -> bool:
-        """Return whether a responsive member has not answered yet, which means that it is the primary.
+        """Return whether the request is probably waiting on the job's primary, which answers only when the job
+        finishes.
 
-        Any other member would have refused at once. The primary answers when the job finishes.
+        This is assumed if a responsive member has not answered, because any other member would have refused at once.
         """
         members = (self._member_list.get(incarnation) for incarnation in request.awaiting)
         return any(

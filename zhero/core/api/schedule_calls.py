@@ -12,7 +12,7 @@ from .routing import Routing
 
 
 class ScheduleCalls:
-    """The handlers of `StopTask` and `StartTask`. Only the owner of the delayed shard carries them out."""
+    """The handlers of `StopTask` and `StartTask`. These calls are carried out on the owner of the delayed queue."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class ScheduleCalls:
         self._replies = replies
 
     def route(self, caller: Caller, call: Call, now_ms: int) -> None:
-        """Have the call answered by the owner, which may be this node."""
+        """Pass the call to the owner of the delayed queue, which may be this node."""
         self._routing.route(caller, call, now_ms, to_owner=True)
 
     def stop_task(self, caller: Caller, call: StopTask, now_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Scheduling of cron tasks. Each cron time runs at most once, even if the owner changes.
+"""Scheduling of cron tasks. Each cron time runs at most once, even if the delayed queue gets a new owner.
 
 The number of an occurrence is its cron time in milliseconds since the epoch, so every owner derives the same job id for
 it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms` is recomputed from that when
@@ -29,12 +29,12 @@ from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
 
 
 class CronScheduler:
-    """The component that computes and creates the occurrences of cron tasks while this node is the owner.
+    """Creates the scheduled runs of cron tasks while this node is the owner of the delayed queue.
 
     Args:
         schedules: Returns the schedules by task name.
-        append: Appends an entry to the log of the delayed shard.
-        shard: Returns the delayed shard.
+        append: Appends an entry to the log of the delayed queue.
+        shard: Returns the shard of the delayed queue.
         last_occurrences: The highest occurrence number that this node has seen for each task.
         skipped: The list that receives the job ids of upcoming occurrences that will not run.
     """
@@ -73,7 +73,9 @@ class CronScheduler:
     # --- schedules ----------------------------------------------------------------------------------------------------
 
     def refresh(self, spec: TaskSpec, now_ms: int, *, always_emit: bool = False) -> None:
-        """Recompute the schedule of a task after its definition, the wall clock or the owner may have changed.
+        """Recompute the schedule of a cron task.
+
+        Call this when the task's definition, the wall clock or the owner of the delayed queue may have changed.
 
         Args:
             always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.
@@ -137,7 +139,7 @@ class CronScheduler:
     # --- occurrences --------------------------------------------------------------------------------------------------
 
     def advance(self, spec: TaskSpec, now_ms: int) -> None:
-        """Create the latest due occurrence of a task, or skip it if it is too late or already exists."""
+        """Enqueue the most recent due run of a cron task. Skip the run if it is too late or its job already exists."""
         calendar, schedule, shard = self._calendar, self._schedules()[spec.name], self._shard()
         latest = calendar.latest_due(spec, schedule.number, now_ms)
         if latest is None:  # the wall clock was set back

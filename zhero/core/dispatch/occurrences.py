@@ -16,13 +16,16 @@ from ..schema.values import JobState
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
-    """Drop those of the returned `jobs` that are superseded occurrences and have never started."""
+    """Remove those `jobs` that are outdated scheduled runs and have never started.
+
+    A scheduled run is outdated if its schedule has already advanced to a later run.
+    """
     shard = log.shard
     drop_silently(log, [job for job in jobs if is_superseded(shard, job) and is_unstarted(shard, job)])
 
 
 def is_superseded(shard: Shard, job: JobId) -> bool:
-    """Return whether `job` is an occurrence whose schedule has already advanced past it."""
+    """Return whether `job` is a scheduled run of a periodic task whose schedule has already advanced to a later run."""
     task, number = shard.occurrences.get(job, ("", 0))
     schedule = shard.schedules.get(task)
     return schedule is not None and number < schedule.number

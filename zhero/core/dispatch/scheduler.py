@@ -1,9 +1,9 @@
 """The scheduler: it makes delayed jobs ready when they are due, and creates the runs of periodic tasks.
 
-A periodic task has one schedule per cluster, in the delayed shard. One `ScheduleAdvanced` entry both advances the
-schedule and enqueues the job of an *occurrence*. The job's id is a hash of the task name and the occurrence number, so
-two owners that create the same occurrence create the same job. Numbers start at the creation time divided by the
-period, and only grow.
+A periodic task has one schedule per cluster, in the shard of the delayed queue. One `ScheduleAdvanced` entry both
+advances the schedule and enqueues the job of an *occurrence*. The job's id is a hash of the task name and the
+occurrence number, so two owners that create the same occurrence create the same job. Numbers start at the creation time
+divided by the period, and only grow.
 
 - The first occurrence is due one period after the schedule is created, or immediately with `run_on_start`.
 - An overdue schedule runs once, however many periods have passed. Nothing ever runs early.

@@ -7,7 +7,8 @@ The rules apply job by job:
 - An assigned job stays with its worker. If two workers hold the same job, both run it, and the primary accepts the
   result of one.
 - Otherwise a local job stays as it is, and an unknown job is imported.
-- A waiting at-most-once job of an unreachable primary is in doubt until that primary returns or an operator decides.
+- A waiting at-most-once job of an unreachable primary may have started there. The job is *in doubt*, and does not start
+  until that primary returns or an operator decides.
 - Of two schedules for a task, the higher occurrence number wins, and an unstarted occurrence of the other is dropped. A
   cron schedule that has had no occurrence yet does not override the other one.
 
@@ -43,7 +44,7 @@ from ..schema.validation import is_valid_chunk
 from ..schema.values import Failure, JobState, Outcome, Status
 
 POISON_KILLS = 3
-"""Number of members that may die while running a job before the job becomes a dead letter."""
+"""A job becomes a dead letter after this many members have died while running it."""
 _LOST = Outcome(Status.LOST)
 _SKIPPED = Outcome(Status.SKIPPED)
 _WAITING = (JobState.READY, JobState.DELAYED)
@@ -142,7 +143,9 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
 
 
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> None:
-    """Mark a local workflow step as completed because it has succeeded in the other shard."""
+    """Mark a local workflow step as succeeded, because the same step has succeeded in the shard that
+    is being merged.
+    """
     assert record.outcome is not None
     if log.shard.state(record.job) in _NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
@@ -150,7 +153,10 @@ def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> No
 
 
 def _set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
-    """Copy the arguments, which include the results of earlier steps, to a waiting step that started elsewhere."""
+    """Set the arguments of a workflow step that is still waiting in this shard but has started under another primary.
+
+    `params` includes the results of the earlier steps.
+    """
     record = log.shard.records.get(job)
     if record is not None and record.is_waiting_step:
         log.append(Replaced(job, params, record.due_at_ms))
@@ -161,7 +167,9 @@ def _accept_all(job: JobId) -> bool:
 
 
 def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
-    """Release the jobs in doubt that the chunk shows as still waiting, and therefore not started."""
+    """Unblock the at-most-once jobs that an unreachable primary might have started, if `chunk` shows that
+    it did not.
+    """
     shard = log.shard
     if not shard.count(JobState.DOUBTFUL):
         return
@@ -173,16 +181,19 @@ def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
 
 
 def _target_node(record: JobRecord) -> NodeId | None:
-    """Return the id of the node to which the job is pinned, or which may have started it if it is in doubt."""
+    """Return the node id of `record.target`, or None.
+
+    The target is the only member that may run the job, or the former primary that may have started an at-most-once job.
+    """
     return None if record.target is None else record.target.node
 
 
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:
-    """Return whether a failure stored in the other shard must not finish the local job.
+    """Return whether a failed outcome from the merged shard may be outdated, and so must not finish the local job.
 
-    Such a failure created a dead letter, which is merged separately and includes the attempt number. Without the dead
-    letter it is unknown whether the failure came before or after a local retry. Broadcasts and child jobs are excluded,
-    because they finish together.
+    The failure has also created a dead letter, which is merged separately and includes the attempt number. The outcome
+    alone does not show whether the failure came before or after a local retry. This rule does not apply to broadcasts
+    and their child jobs, because these finish together.
     """
     record = shard.records.get(job)
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
@@ -191,20 +202,20 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
 
 
 def _supersedes_dead_letter(shard: Shard, dead: JobRecord) -> bool:
-    """Return whether the local job is newer than a dead letter from the other shard."""
+    """Return whether the job in `shard` was retried after the attempt that created the dead letter `dead` elsewhere."""
     record = shard.records.get(dead.job)
     return record is not None and _is_newer_than_dead_letter(record, dead)
 
 
 def _is_newer_than_dead_letter(record: JobRecord, dead: JobRecord) -> bool:
-    """Return whether a job was restarted or requeued after the run that made it a dead letter elsewhere."""
+    """Return whether the job in `record` was restarted or requeued after the attempt that created the dead letter."""
     if record.parent or record.attempt < dead.attempt:
         return False
     return record.attempt > dead.attempt or record.worker is None  # otherwise the failed run itself is still assigned
 
 
 def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> None:
-    """Finish local jobs that have finished in the other shard, together with their unfinished child jobs."""
+    """Finish the local jobs that have already finished in the shard that is being merged, and their child jobs."""
     outcomes: dict[JobId, Outcome] = {}
     for job in finished:
         children = log.shard.broadcasts.get(job)
@@ -217,7 +228,9 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
 
 
 def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[JobId]) -> BroadcastRecord:
-    """Return an imported broadcast, updated with the outcomes of child jobs that have finished here."""
+    """Return a copy of an imported broadcast that includes the outcomes of the child jobs that finished
+    on this shard.
+    """
     ended = list(broadcast.finished)
     for child, member in broadcast.pending:
         if child not in live:
@@ -228,7 +241,10 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
 
 
 def _merge_schedule(shard: Shard, schedule: ScheduleState, live: set[JobId]) -> ScheduleState | None:
-    """Merge an imported schedule with the local one for the same task. Return None if the local one is unchanged."""
+    """Return the merge of an imported schedule and the local schedule of the same task.
+
+    Return None if the merge would not change the local schedule.
+    """
     local = shard.schedules[schedule.task]
     running = local.running
     is_late = not local.is_new and schedule.number < local.number and is_unstarted(shard, schedule.running)
@@ -245,7 +261,7 @@ def _merge_schedule(shard: Shard, schedule: ScheduleState, live: set[JobId]) -> 
 
 
 def _drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState]) -> None:
-    """Drop an imported occurrence that has not started if its schedule already has another current occurrence."""
+    """Drop each imported scheduled run that has not started, if its schedule already has another unfinished run."""
     shard = log.shard
     duplicates = [
         schedule.running
@@ -256,7 +272,7 @@ def _drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState
 
 
 def _is_behind(shard: Shard, schedule: ScheduleState) -> bool:
-    """Return whether the imported schedule is ahead of the local one, whose occurrence has not started."""
+    """Return whether the local schedule is behind the imported `schedule`, and its current job has not started."""
     local = shard.schedules.get(schedule.task)
     return (
         local is not None
@@ -279,11 +295,12 @@ def adopt_reported(
     source: ShardId,
     now_ms: int,
 ) -> None:
-    """Update a shard from a worker's complete list of the jobs that it holds from the source shard.
+    """Update a shard after a failover, from a worker's complete list of the jobs that the shard `source` assigned to
+    it.
 
     Args:
-        expected_jobs: The jobs that the source shard showed as assigned to the worker. Any that the worker does not
-            report never reached it, and are requeued.
+        expected_jobs: The jobs that `source` shows as assigned to the worker. If the worker does not list such a job,
+            the job never reached the worker, and is requeued.
     """
     shard = log.shard
     reported = {assignment.run.job: assignment for assignment in assignments}
@@ -313,7 +330,10 @@ def adopt_reported(
 
 
 def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
-    """Return a chunk for a job that only its worker knows, because it had no replicas or crossed a partition."""
+    """Return a chunk with one job that only its worker knows, so that the job can be imported into a shard.
+
+    This happens if the job had no replicas, or was assigned on the other side of a network partition.
+    """
     run = assignment.run
     record = JobRecord(
         run.job, run.header, run.params, run.enqueued_at_ms, JobState.ASSIGNED, run.attempt, run.tries - 1
@@ -336,7 +356,7 @@ def requeue_jobs_of(
 
     Args:
         final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
-        is_progress_unknown: Whether this node was not the primary, and so cannot know which jobs had started.
+        is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
     """
     shard = log.shard
     for children in list(shard.broadcasts.values()):
@@ -373,18 +393,20 @@ def requeue_jobs_of(
 
 
 def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
-    """Move the assigned and pinned jobs of a member that has rejoined to its new incarnation."""
+    """Move the jobs that are assigned to or reserved for a member to its new incarnation, after the member has
+    rejoined.
+    """
     shard = log.shard
     if previous in shard.assigned_counts or previous in pinned_members(shard):
         log.append(WorkerRejoined(previous, current))
 
 
 def pinned_members(shard: Shard) -> set[Incarnation]:
-    """Return the members to which a job is pinned, which means that no other member may run it."""
+    """Return the members for which the shard has jobs that no other member may run."""
     members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 
 
 def _poison_outcome(record: JobRecord) -> Outcome:
-    message = f"{POISON_KILLS} members died while they ran it, {record.attempt} runs in all; it is not run again"
+    message = f"{POISON_KILLS} members died while running this job ({record.attempt} attempts); it will not run again"
     return Outcome(Status.CRASHED, b"", Failure("Poisoned", message))

@@ -6,22 +6,23 @@ A takeover has three steps:
    incarnation wins.
 2. Recovery query. The winner asks all members which jobs of the shard they hold (see `recovery_query.py`). So no job
    that is still running starts again, and only the runs on the dead primary itself can be repeated.
-3. Import. The winner merges the replica into its own shard (see `reconcile.py`). For the delayed shard it becomes the
-   owner, with the next term. It then broadcasts `ShardMoved`, and the other backups drop their replicas.
+3. Import. The winner merges the replica into its own shard (see `reconcile.py`). If the replica is that of the delayed
+   queue, the winner becomes the queue's owner, with the next term. It then broadcasts `ShardMoved`, and the other
+   backups drop their replicas.
 
 A large replica is imported one chunk per loop iteration, so that the event loop stays responsive and the first jobs
 start early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results.
 Any other operation on the two shards calls `finish_imports` first, so it never sees a partial import.
 
 A takeover is dropped if the query shows that the shard already has another primary, or if the old primary rejoins and
-verifies the shard itself (see `rejoin.py`). If the primary restarts, the backup keeps its replica until the primary
+resumes the shard itself (see `rejoin.py`). If the primary restarts, the backup keeps its replica until the primary
 resumes, and sends it back if it is longer than the primary's journal (see `returns.py`).
 
 In majority mode an isolated primary may work until its quorum lease expires. So a member delays its reply while it
 still counts that primary as alive, a majority must reply, and the import waits for the lease to expire (see
 `majority.py`). An import that has started continues without a lease, but none of its jobs start.
 
-There is at most one takeover per replica, and one deferred query per member and shard.
+There is at most one takeover per replica. A node defers its reply to at most one query per member and shard.
 """
 
 from __future__ import annotations
@@ -59,16 +60,19 @@ ELECTION_TIMEOUT_MS = 500
 REELECTION_MS = 2_500
 """Time after which the backups repeat the election if the winner has not taken over."""
 RETURN_TIMEOUT_MS = 10_000
-"""Time that a restarted primary has to resume before the takeover starts again.
+"""How long a backup waits for a restarted primary to resume its shard, before the backup retries the takeover.
 
-A primary of an earlier release does not understand a returned replica, and never resumes from it.
+The timeout is needed because a primary of an earlier release cannot resume from a replica that is sent back to it.
 """
 JOB_CHUNK_FACTOR = 4
-"""Size of a chunk of jobs relative to other chunks. Importing one takes a few milliseconds."""
-RESULT_CHUNK_WAIT_MS = 50
-"""Maximum time to wait for a chunk of stored results to be replicated before the next one is imported.
+"""The size of a chunk of jobs in a takeover, as a multiple of `Limits.chunk_bytes`.
 
-The wait keeps other entries from queueing up behind the results.
+Importing such a chunk takes a few milliseconds.
+"""
+RESULT_CHUNK_WAIT_MS = 50
+"""During a takeover, the maximum time to wait for one chunk of job results to be replicated before importing the next.
+
+The wait prevents other log entries from queueing up behind the results.
 """
 ReportHandler = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
 
@@ -80,7 +84,8 @@ class _PendingTakeover:
     Attributes:
         since_ms: When the current step began.
         is_superseding: Whether the primary is alive but its event loop is blocked.
-        positions: The next index and the completeness of each backup's replica. The highest value wins.
+        positions: For each backup, the next log index of its replica, and whether the replica has all job results. The
+            backup with the highest pair takes over.
         elected: The other backup that won the election.
         returned_to: The restarted primary that is expected to resume the shard.
         sent_to: The restarted primary to which the replica has been sent back.
@@ -105,7 +110,8 @@ class _Import:
     Attributes:
         clock_offset_ms: Local clock minus the old primary's clock.
         job_count: Number of unfinished jobs imported so far.
-        awaited_index: The next chunk is merged as soon as this entry is committed. If 0, only `next_at_ms` applies.
+        awaited_index: The next chunk is merged as soon as the log entry with this index is committed. If 0, only
+            `next_at_ms` applies.
         next_at_ms: The time at which the next chunk is merged at the latest.
         is_fully_merged: Whether all chunks are merged, so that only their replication is outstanding.
     """
@@ -121,11 +127,11 @@ class _Import:
 
 
 class Takeover:
-    """Takes over the shards of departed primaries, and answers the recovery queries of other nodes.
+    """Takes over the shards of primaries that are gone, and answers other nodes' queries about such shards.
 
     Args:
-        become_owner: Makes this node the owner with the given term, and returns its new or existing delayed shard.
-        on_reports: Applies a worker's run reports to a local shard.
+        become_owner: Makes this node the owner of the delayed queue with the given term, and returns the queue's shard.
+        on_reports: Applies the job results that a worker has reported to a local shard.
     """
 
     def __init__(
@@ -170,30 +176,36 @@ class Takeover:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no replica waits for a primary, no query is deferred, and this node is not leaving."""
+        """Whether there is no takeover work: no replica lacks a primary, no reply is deferred, and this node is not
+        leaving.
+        """
         return not (self._pending or self._imports or self._deferred_queries or self.expected or self.is_closed)
 
     def contains_job(self, job: JobId) -> bool:
-        """Return whether the job is in a local replica whose takeover, by any node, has not finished."""
+        """Return whether the job is in a local replica whose primary is gone and which no node has fully taken over
+        yet.
+        """
         return any(
             (replica := self._replicas.get(shard_id)) is not None and job in replica.shard
             for shard_id in (*self._pending, *self.expected)
         )
 
     def importing_shards(self) -> list[Shard]:
-        """Return the replicas that are being imported. Their job ids must not be reused in the meantime."""
+        """Return the replicas that this node is importing. New jobs must not reuse the job ids in these replicas."""
         replicas = [self._replicas.get(shard_id) for shard_id in self._imports] if self._imports else ()
         return [replica.shard for replica in replicas if replica is not None]
 
     def is_pending(self, name: str) -> bool:
-        """Return whether a replica of a shard with this name is waiting for a primary."""
+        """Return whether this node has a replica that lacks a primary, for a shard of the kind `name` ("own" or
+        "delayed").
+        """
         return any(shard_id.name == name for shard_id in (*self._pending, *self.expected))
 
     def shards_without_primary(self) -> Iterator[Shard]:
-        """Yield the replicas without a primary whose jobs this node must include in listings and counts.
+        """Yield the local replicas whose primary is gone and whose jobs this node must include in listings and counts.
 
-        Only one backup reports each shard: the one that is importing it or, before that, the lowest incarnation. Jobs
-        that are already imported have been removed from the replica.
+        Only one backup reports each shard: the backup that is importing the shard or, before the import starts, the
+        backup with the lowest incarnation. Jobs that are already imported have been removed from the replica.
         """
         for shard_id in dict.fromkeys((*self._pending, *self.expected)):
             replica = self._replicas.get(shard_id)
@@ -221,7 +233,7 @@ class Takeover:
         return all(self._member_list.local.incarnation < incarnation for incarnation in others)
 
     def count_jobs_without_primary(self) -> int:
-        """Count the jobs that have one copy fewer because their primary is gone."""
+        """Count the jobs in local replicas whose primary is gone. These jobs have one copy fewer than configured."""
         return sum(map(len, self.shards_without_primary()))
 
     # --- election -----------------------------------------------------------------------------------------------------
@@ -239,7 +251,7 @@ class Takeover:
             pending.positions.pop(incarnation, None)
 
     def start(self, shard_id: ShardId, now_ms: int) -> None:
-        """Start the election for a shard whose primary is gone or blocked."""
+        """Start electing the backup that takes over a shard whose primary is gone or has a blocked event loop."""
         if shard_id in self._pending:
             return
         replica = self._replicas.get(shard_id)
@@ -267,7 +279,7 @@ class Takeover:
             self._outbox.send_reliable(sender, self._replicas.position_of(message.shard_id))
 
     def process_pending(self, now_ms: int) -> None:
-        """Import the next chunks, retry deferred queries, and advance each takeover as far as possible."""
+        """Advance each takeover as far as possible, and retry the replies to other nodes that were deferred."""
         if self.is_closed:
             self.finish_imports(now_ms)
         for shard_import in [
@@ -341,7 +353,9 @@ class Takeover:
                 pending.elected = winner
 
     def _must_wait(self, shard_id: ShardId) -> bool:
-        """Return whether the import must wait although the recovery query has finished."""
+        """Return whether this node must wait before it imports a replica, although all members have replied to its
+        query.
+        """
         member = self._member_list.get_by_node(shard_id.primary.node)
         if self._majority.is_enabled and member is not None and member.incarnation.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
@@ -350,7 +364,7 @@ class Takeover:
         return target is not None and target.is_frozen
 
     def phase(self, shard_id: ShardId) -> Phase | None:
-        """Return the takeover phase of a local replica, or None if its primary is alive."""
+        """Return the phase that the takeover of a shard has reached, or None if no takeover is expected."""
         pending = self._pending.get(shard_id)
         if shard_id in self._imports:
             return Phase.ABSORBING
@@ -365,7 +379,7 @@ class Takeover:
         return Phase.AGREEING if pending.elected is None else Phase.DEFERRING
 
     def blocked_nodes(self) -> list[NodeId]:
-        """Return the nodes whose shards this node has to import but cannot import yet."""
+        """Return the nodes whose shards this node is going to take over, but cannot import yet."""
         return [
             shard_id.primary.node
             for shard_id, pending in self._pending.items()
@@ -373,7 +387,7 @@ class Takeover:
         ]
 
     def _has_elected_started(self, shard_id: ShardId, pending: _PendingTakeover) -> bool:
-        """Return whether the winner of the election has started to import the shard."""
+        """Return whether the backup that was elected to take over the shard has started to import it."""
         return (
             shard_id in self._assignments.moves.partial
             and self._assignments.moves.resolve(shard_id).primary == pending.elected
@@ -382,7 +396,10 @@ class Takeover:
     # --- import -------------------------------------------------------------------------------------------------------
 
     def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
-        """Act on a finished recovery query: import the shard now, or once the old primary must have stopped."""
+        """Continue a takeover after the members have reported which of the shard's jobs they have.
+
+        The shard is imported now, or as soon as the old primary has certainly stopped working.
+        """
         pending = self._pending.get(query.shard_id)
         is_majority_mode = self._majority.is_enabled
         if pending is not None and query.moved_into == query.shard_id:  # the restarted primary has claimed the shard
@@ -401,14 +418,17 @@ class Takeover:
             pending.since_ms = now_ms
 
     def _abandon(self, shard_id: ShardId) -> None:
-        """Drop a takeover and its replica. If the primary is alive, direct the members to follow it again."""
+        """Abandon a takeover and drop the replica.
+
+        If the primary is alive, notify the members that it keeps the shard.
+        """
         self._pending.pop(shard_id, None)
         self._replicas.drop(shard_id)
         if shard_id.primary in self._member_list:
             self.broadcast(ShardMoved(shard_id, shard_id))
 
     def _cancel_supersession(self, shard_id: ShardId) -> None:
-        """Cancel the takeover from a primary whose event loop runs again, and keep the replica."""
+        """Cancel the takeover of a shard because its primary's event loop is running again. Keep the replica."""
         primary = self._member_list.get(shard_id.primary)
         if primary is not None:
             primary.loop_lag_ms = 0  # its next heartbeat will confirm this
@@ -417,7 +437,7 @@ class Takeover:
             self.broadcast(ShardMoved(shard_id, shard_id))
 
     def _start_import(self, query: RecoveryQuery, now_ms: int) -> None:
-        """Start importing a replica. A small one is imported completely in this call."""
+        """Start importing a replica into a local shard. A small replica is imported completely in this call."""
         shard_id = query.shard_id
         replica = self._replicas.get(shard_id)
         if replica is None or query.moved_into is not None:
@@ -468,9 +488,10 @@ class Takeover:
             shard.remove_jobs([*shard.live(), *shard.dead])
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
-        """Return whether the shard's backups will receive an import before its announcement.
+        """Return whether the backups of `log` will receive newly imported jobs before they learn that the import is
+        done.
 
-        This is not the case while a backup is loading a snapshot, or is about to load a large one.
+        This is not the case while a backup is receiving a snapshot, or is about to receive a large snapshot.
         """
         backups = [backup for incarnation, backup in log.backups.items() if incarnation in self._member_list]
         if backups:
@@ -506,7 +527,10 @@ class Takeover:
         return True
 
     def _advance_import(self, shard_import: _Import, now_ms: int) -> None:
-        """Merge the next chunk. After the last one, announce the import as soon as it is committed."""
+        """Import the next chunk of a replica.
+
+        After the last chunk, wait until the imported jobs are committed, and then announce the takeover to all members.
+        """
         if not self._merge_next_chunk(shard_import, now_ms):
             shard_import.is_fully_merged = True
             # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
@@ -534,7 +558,9 @@ class Takeover:
             self._outbox.emit(JobsInDoubt(self._member_list.name_of(shard_import.shard_id.primary), len(in_doubt)))
 
     def finish_imports(self, now_ms: int, shard_id: ShardId | None = None) -> None:
-        """Finish all running imports at once, or only the import of `shard_id` if it is given."""
+        """Import all remaining chunks of the replicas that are being taken over, or only those of
+        `shard_id` if given.
+        """
         for source_id, shard_import in list(self._imports.items()):
             if shard_id in (None, source_id):
                 while self._merge_next_chunk(shard_import, now_ms):
@@ -542,18 +568,20 @@ class Takeover:
                 self._announce_import(shard_import)
 
     def has_query_result(self, shard_id: ShardId) -> bool:
-        """Return whether the recovery query for the shard has finished and the import is waiting to start."""
+        """Return whether the takeover of a shard has all replies that it needs, and only waits to start the import."""
         pending = self._pending.get(shard_id)
         return pending is not None and pending.query_result is not None
 
     def start_waiting_import(self, shard_id: ShardId, now_ms: int) -> None:
-        """Start an import that was waiting for the local shard to resume."""
+        """Start importing the replica of `shard_id`, if the import was waiting for this node to resume
+        its own shard.
+        """
         pending = self._pending.get(shard_id)
         if pending is not None and pending.query_result is not None:
             self._start_import(pending.query_result, now_ms)
 
     def awaits_takeover(self, shard_id: ShardId) -> bool:
-        """Return whether this node has a replica of the shard and its primary is gone."""
+        """Return whether this node has a replica of the shard, and the shard's primary is gone."""
         return (shard_id in self._pending or shard_id in self.expected) and shard_id.primary not in self._member_list
 
     def adopt_assignments(
@@ -565,12 +593,13 @@ class Takeover:
         *,
         more: bool = False,
     ) -> None:
-        """Announce that a shard is now part of `target`, and apply the results of its recovery query.
+        """Announce that the queried shard is now part of `target`, and update its jobs from the members' replies.
 
-        Reported jobs stay with their workers. Jobs that no live worker reported are requeued or finished.
+        A job that a worker has reported stays assigned to that worker. An assigned job that no live worker has reported
+        is requeued or finished.
 
         Args:
-            assigned_by_worker: The jobs that the shard shows as assigned to each worker.
+            assigned_by_worker: The jobs that the queried shard shows as assigned to each worker.
             more: Whether unassigned jobs remain to be imported.
         """
         shard_id = query.shard_id
@@ -578,7 +607,7 @@ class Takeover:
         self.broadcast(moved)
         for source in self._assignments.moves.destinations:
             if source.primary in self._member_list and self._assignments.moves.resolve(source) == shard_id:
-                # its first successor may not have notified it
+                # The node that first took over `source` may not have notified the primary of `source`.
                 self._outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
         latest_attempts: dict[JobId, int] = {}
         for assignments in query.assignments.values():
@@ -611,12 +640,13 @@ class Takeover:
             self._outbox.send_reliable(member.incarnation, moved)
 
     def requeue_orphans(self, target: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
-        """Requeue or finish the jobs in a shard that are assigned or pinned to departed members.
+        """Requeue or finish the jobs in `target` that are assigned to, or reserved for, members that are gone.
 
-        Reports that those members sent while the shard was frozen are applied first, so finished jobs do not run again.
+        Results that those members sent while the shard was suspended are applied first, so finished jobs do not run
+        again.
 
         Args:
-            only_node: If given, handle only the incarnations of this node.
+            only_node: If given, handle only the jobs of earlier incarnations of the node with this id.
         """
         buffered, target.buffered_reports = target.buffered_reports, {}
         for worker, report in buffered.values():
@@ -639,7 +669,7 @@ class Takeover:
                 reassign_after_rejoin(target, incarnation, current)
 
     def handle_late_reply(self, query: RecoveryQuery, sender: Incarnation, now_ms: int) -> None:
-        """Apply a reply to a recovery query that arrived after the shard got its new primary."""
+        """Apply a member's list of assigned jobs that arrived only after the shard had got its new primary."""
         self.finish_imports(now_ms, query.shard_id)
         target = self._shards.get(self._assignments.moves.resolve(query.shard_id))
         if target is None or target.is_frozen:
@@ -656,7 +686,10 @@ class Takeover:
     # --- queries from other nodes -------------------------------------------------------------------------------------
 
     def handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
-        """Reply to a node that is taking over a shard or verifying its own, or defer the reply."""
+        """Reply to a node that asks which jobs of a shard this node has, or defer the reply.
+
+        The sender either wants to take the shard over, or is checking whether it is still the shard's primary.
+        """
         self.finish_imports(now_ms, message.shard_id)
         primary = self._member_list.get(message.shard_id.primary)
         if sender == message.shard_id.primary:
@@ -692,7 +725,10 @@ class Takeover:
         )
 
     def _return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
-        """Send the replica, once, to a restarted primary whose journal has fewer entries."""
+        """Send the local replica of a shard back to its restarted primary, whose journal has fewer log entries.
+
+        The replica is sent only once to each incarnation of the primary.
+        """
         self.start(shard_id, now_ms)
         pending, replica = self._pending[shard_id], self._replicas.get(shard_id)
         if pending.sent_to == primary or replica is None:
@@ -706,9 +742,10 @@ class Takeover:
         send_shard(self._outbox, primary, shard_id, replica.shard, now_ms, replica.last_index)
 
     def _find_longer_replica(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
-        """Return the id of a local replica that is ahead of the restarted primary's journal, or None.
+        """Return the id of a local replica that is more recent than the journal of the restarted primary `sender`, or
+        None.
 
-        The replica may belong to a later incarnation of the shard, which the primary's journal does not know.
+        The replica may come from a later incarnation of that primary, which the primary's journal has not recorded.
         """
         shard_id = (
             message.shard_id
@@ -730,13 +767,17 @@ class Takeover:
         return shard_id
 
     def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
-        """Return the shard into which a shard has been merged, or None, and whether it is an orphaned local replica.
+        """Find the shard that now contains the jobs of `shard_id`.
 
-        A node finishes with an earlier incarnation of its shard before it starts a later one. A complete replica of the
-        later one therefore replaces the earlier one, unless it comes from a damaged journal.
+        A node is done with the shard of its earlier incarnation before it starts the shard of a later incarnation. A
+        complete replica of the later shard therefore replaces the earlier shard, unless the replica comes from a
+        damaged journal.
 
         Args:
-            infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
+            infer: Whether to apply that rule. Pass False if the shard's own primary is asking.
+
+        Returns:
+            The id of that shard, or None; and whether this node has a replica of that shard whose primary is gone.
         """
         into = None if shard_id in self._assignments.moves.partial else self._assignments.moves.resolve(shard_id)
         if not infer or into is None or (into != shard_id and into.primary in self._member_list):
@@ -756,7 +797,7 @@ class Takeover:
         return (None if into == shard_id else into), False
 
     def drop(self, shard_id: ShardId, now_ms: int) -> None:
-        """Drop the replica and the takeover of a shard that has another primary now."""
+        """Cancel the takeover of a shard and drop its replica, because another node is now the shard's primary."""
         self.finish_imports(now_ms, shard_id)
         self._replicas.drop(shard_id)
         self._pending.pop(shard_id, None)
@@ -764,7 +805,10 @@ class Takeover:
         self._queries.cancel(shard_id)
 
     def reset_after_rejoin(self) -> None:
-        """Restart all takeovers and drop the replicas of live primaries, because the links have restarted."""
+        """Restart all takeovers and drop the replicas of live primaries, after this node has rejoined.
+
+        The connections to the other members were reset, so messages may have been lost.
+        """
         self._deferred_queries.clear()
         for pending in self._pending.values():
             pending.elected = pending.query_result = pending.returned_to = pending.sent_to = None
@@ -801,12 +845,15 @@ class Takeover:
 
 
 def _is_unassigned(record: JobRecord) -> bool:
-    """Return whether the job is waiting, is not pinned to a member, and has no parent job."""
+    """Return whether the job is ready or delayed, may run on any member, and is not part of a broadcast."""
     return record.state in (JobState.READY, JobState.DELAYED) and record.target is None and not record.parent
 
 
 def _is_later(shard_id: ShardId, other: ShardId) -> bool:
-    """Return whether the first shard is a later incarnation or term of the other shard, on the same node."""
+    """Return whether `shard_id` is a more recent version of `other`.
+
+    This is the case if both have the same name and node, and `shard_id` has a later incarnation or term.
+    """
     is_same_origin = (shard_id.name, shard_id.primary.node) == (other.name, other.primary.node)
     return is_same_origin and (shard_id.primary, shard_id.term) > (other.primary, other.term)
 

@@ -5,11 +5,12 @@
 - Delayed jobs wait for their due time in a `DueQueue`.
 - On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
 - Jobs with limits wait for permits in the `Limiter`.
-- Jobs that are paused by their arguments are set aside, so that other jobs of their task can run.
+- Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
 A caller that takes a job from a queue must immediately append a log entry for it, or the job is never dispatched. The
-queues hold only ids. An id whose job has changed state is *stale*, and is pruned when there are too many.
+queues hold only ids. An id whose job has changed state is *stale*, and is removed when the queue has too many stale
+ids.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from .store import JobStore
 from .uncommitted import UncommittedGroup, UncommittedJobs
 
 STALE_MAX_COUNT = 1000
-"""Number of stale ids that a queue may hold, in addition to one for each live job."""
+"""Number of outdated job ids that a queue may hold before it is pruned, in addition to one for each live job."""
 
 
 IsPaused = Callable[[str, bytes], bool]
@@ -68,7 +69,8 @@ class JobQueue(JobStore):
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` ready jobs that `member` can run, in dispatch order.
 
-        `runnable` contains the work keys that the member accepts. The caller must assign the jobs immediately.
+        `runnable` contains the tasks, with their definitions, that the member can run. The caller must assign the jobs
+        immediately.
         """
         if count <= 0 or not self.has_ready:
             return []  # do not advance the round-robin position
@@ -78,7 +80,10 @@ class JobQueue(JobStore):
     def _take_limited(
         self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey]
     ) -> list[JobId]:
-        """Return those of `jobs` that acquire their permits, and take more jobs to replace the others."""
+        """Return up to `count` jobs that have acquired their permits.
+
+        `jobs` are tried first. Each job that gets no permit is replaced by another job from the ready queues.
+        """
         assert self._limiter is not None
         taken: list[JobId] = []
         while jobs:
@@ -87,13 +92,13 @@ class JobQueue(JobStore):
         return taken
 
     def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Set the current definitions of the limits, by name. They override the values that jobs were enqueued with."""
+        """Update the limits from the current task definitions. These values override the values stored in the jobs."""
         self._task_limits = limits
         if self._limiter is not None:
             self._limiter.set_limits(limits)
 
     def admit_limited(self, read_param: ReadParam, now_ms: int) -> bool:
-        """Move the jobs that have permits available to the ready queues, and return whether there were any.
+        """Move the jobs whose limits have a free permit to the ready queues, and return whether any job was moved.
 
         `read_param` reads the argument by which a limit is partitioned.
         """
@@ -111,11 +116,14 @@ class JobQueue(JobStore):
         return has_admitted
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the states of the slow rate limits of `jobs`, which have just been taken."""
+        """Return the rate limiter states that must be replicated after `jobs` were taken for assignment."""
         return [] if self._limiter is None else self._limiter.limiter_states_of(jobs)
 
     def block_limits_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
-        """Block the limits of an assigned job until `until_ms`, and return the limiter states to replicate."""
+        """Prevent the jobs that share a limit with `job` from starting before `until_ms`.
+
+        Return the rate limiter states that must be replicated.
+        """
         return [] if self._limiter is None else self._limiter.block_until(job, until_ms)
 
     def _retrying_jobs(self) -> list[JobId]:
@@ -133,11 +141,11 @@ class JobQueue(JobStore):
         return self._ready_queues.has_broadcasts
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the work keys of the ready broadcast jobs."""
+        """Return the task name and definition of each kind of broadcast job that is ready."""
         return self._ready_queues.broadcast_work()
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
-        """Remove and return the ready broadcast jobs whose work key is in `runnable`.
+        """Remove and return the ready broadcast jobs whose task and definition are in `runnable`.
 
         The caller must create their child jobs immediately.
         """
@@ -149,7 +157,10 @@ class JobQueue(JobStore):
         return self._ready_queues.pinned_members
 
     def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
-        """Count the ready jobs that only `member` may run, by work key. Counts may include stale ids."""
+        """Count the ready jobs that only `member` may run, by task and definition.
+
+        Cancelled jobs may be counted too.
+        """
         return self._ready_queues.pinned_work(member)
 
     def pinned_to(self, member: Incarnation) -> list[JobRecord]:
@@ -158,17 +169,24 @@ class JobQueue(JobStore):
         return [record for record in records if record is not None and record.target == member]
 
     def waiting_work(self) -> dict[WorkKey, int]:
-        """Count the jobs in the ready queues by work key, and update `has_queued`. Counts may include stale ids."""
+        """Count the jobs in the ready queues by task and definition, and update `has_queued`.
+
+        Cancelled jobs may be counted too.
+        """
         waiting = self._ready_queues.waiting()
         self.has_queued = bool(waiting) or self._limiter is not None
         return waiting
 
     def blocked_work(self) -> dict[WorkKey, int]:
-        """Count, by work key, the ready jobs that a limit blocks."""
+        """Count the ready jobs that a limit blocks, by task and definition."""
         return {} if self._limiter is None else self._limiter.waiting_by_work()
 
     def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
-        """Yield partial rows of `MemberStats.backlog`. Counts may include cancelled jobs that are not pruned yet."""
+        """Yield `(task, (ready count, paused count, limited count, age of the oldest ready job in ms))`.
+
+        A task can appear several times, and the caller combines the tuples into `MemberStats.backlog`. Cancelled jobs
+        may be counted too.
+        """
         for (task, _), count in self._ready_queues.waiting().items():
             yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
         for (task, _), count in self.blocked_work().items():
@@ -185,11 +203,13 @@ class JobQueue(JobStore):
             yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
 
     def waiting_by_limit(self) -> dict[str, int]:
-        """Count the blocked jobs by the name of the limit that blocks them. Counts may include stale ids."""
+        """Count the blocked jobs by the name of the limit that blocks them. Cancelled jobs may be counted too."""
         return {} if self._limiter is None else self._limiter.waiting_by_limit()
 
     def opens_at_ms(self) -> int | None:
-        """Return when a rate limit next allows a waiting job to start, or None if no job waits for one."""
+        """Return the time at which a rate limit next allows a job to start, or None if no job waits for
+        a rate limit.
+        """
         return None if self._limiter is None else self._limiter.opens_at_ms()
 
     def next_due_ms(self) -> int | None:
@@ -197,7 +217,10 @@ class JobQueue(JobStore):
         return self._due.first_due_at_ms()
 
     def take_due(self, now_ms: int, max_count: int = 1 << 62) -> list[JobId]:
-        """Remove and return up to `max_count` due jobs, earliest first. The caller must append `Due` immediately."""
+        """Remove and return up to `max_count` jobs that are due, earliest first.
+
+        The caller must immediately append a `Due` entry for these jobs to the log.
+        """
         return self._due.take(now_ms, max_count)
 
     def take_delayed(self) -> Iterator[JobId]:
@@ -229,13 +252,13 @@ class JobQueue(JobStore):
     # --- queueing ready jobs ------------------------------------------------------------------------------------------
 
     def replica_count_of(self, header: Header) -> int:
-        """Return how many backups must have a job with this header before it may start."""
+        """Return the number of backups that must store a job with this header before the job may start."""
         return self.limits.backups if header.backups is None else header.backups
 
     def _enqueue_ready(
         self, header: Header, jobs: list[JobId], target: Incarnation | None = None, *, front: bool = False
     ) -> None:
-        """Queue jobs that have become ready. On the primary, they first wait until their entry is committed."""
+        """Queue jobs that have become ready. On the primary, the jobs first wait until their log entry is committed."""
         replica_count = self.replica_count_of(header)
         self.requested_replica_counts.add(replica_count)
         if not self._can_dispatch:
@@ -261,7 +284,7 @@ class JobQueue(JobStore):
                 self._push(self.header_of(job), [job], None if record is None else record.target, front=False)
 
     def _set_aside_paused(self, header: Header, jobs: list[JobId], is_paused: IsPaused) -> list[JobId]:
-        """Set aside those of `jobs` that are paused, and return the others."""
+        """Move the paused jobs among `jobs` to a separate list, and return the jobs that are not paused."""
         unpaused: list[JobId] = []
         for job in jobs:
             found = self._lookup(job)
@@ -301,10 +324,10 @@ class JobQueue(JobStore):
         self._prune_if_needed()
 
     def release_committed(self, commit_index: Callable[[int], int]) -> bool:
-        """Queue the jobs whose entries are now committed, and return whether there were any.
+        """Move the jobs whose log entries are now committed to the ready queues, and return whether any were moved.
 
         Args:
-            commit_index: Returns the index of the last entry that the given number of backups have.
+            commit_index: Takes a number of backups, and returns the last log index that so many backups have stored.
         """
         groups, ready = self.uncommitted.take_committed(commit_index), self.ready
         for group in groups:
@@ -313,10 +336,11 @@ class JobQueue(JobStore):
         return bool(groups)
 
     def single_ready_job(self) -> tuple[int, UncommittedGroup] | None:
-        """Return the replica count and the group of the only ready job, if it qualifies for the fast path.
+        """Return the only ready job of the shard if the fast path for single jobs can dispatch it, and otherwise None.
 
-        The job must be uncommitted and ordinary: not a broadcast, an at-most-once job, a job with limits or a scheduled
-        run. In every other case, return None.
+        The result is the number of replicas that the job needs, and the group that contains the job. The job must still
+        be waiting for its log entry to be committed. Broadcasts, at-most-once jobs, jobs with limits and scheduled runs
+        do not qualify.
         """
         if self.has_queued or self._is_paused is not None:
             return None
@@ -356,9 +380,9 @@ class JobQueue(JobStore):
         return [job for job in jobs if job in self.ready]
 
     def _prune_if_needed(self) -> None:
-        """Prune each queue that has too many stale ids. Call this after adding to a queue.
+        """Remove outdated job ids from each queue that has too many of them. Call this after adding jobs to a queue.
 
-        Taking a job removes its id from the queue. Replaying an `Assigned` entry does not, so it leaves a stale id.
+        Taking a job removes its id from the queue. Replaying an `Assigned` log entry leaves the id in the queue.
         """
         ready_count, due_count = len(self._ready_queues), len(self._due)
         limited_count = 0 if self._limiter is None else self._limiter.size
@@ -377,7 +401,7 @@ class JobQueue(JobStore):
     # --- importing ----------------------------------------------------------------------------------------------------
 
     def import_chunk(self, chunk: Chunk) -> None:
-        """Add the contents of a chunk of another shard to this shard, and queue its jobs.
+        """Add the jobs and other state in `chunk`, which comes from another shard, to this shard, and queue the jobs.
 
         Raises:
             Bug: A job in the chunk is already in this shard.
@@ -459,13 +483,15 @@ class JobQueue(JobStore):
             self._checked_state = state
 
     def _check_queues(self) -> None:
-        """Check that every delayed or ready job is in a queue from which it will be taken."""
+        """Check that every delayed or ready job is in a queue, so that the job will eventually be dispatched."""
         records = self._records.values()  # jobs in in-flight batches are assigned, so they wait in no queue
         delayed = {(int.from_bytes(packed[10:PREFIX_BYTES]), job) for job, packed in self.delayed.items()}
         if self._state_counts[JobState.DELAYED]:
             delayed |= {(record.due_at_ms, record.job) for record in records if record.state is JobState.DELAYED}
         if delayed and not delayed.issubset(self._due):
-            raise self._bug(f"delayed jobs would never become due: {sorted(delayed.difference(self._due))}")
+            raise self._bug(
+                f"these delayed jobs are missing from the due queue: {sorted(delayed.difference(self._due))}"
+            )
         ready = set(self.ready)
         if self._state_counts[JobState.READY]:
             ready |= {
@@ -480,4 +506,4 @@ class JobQueue(JobStore):
             ready.difference_update(self._ready_queues if self.has_queued else (), self._paused)
             ready.difference_update(*[group.jobs for group in self.uncommitted])
         if ready and self._can_dispatch:
-            raise self._bug(f"ready jobs would never be dispatched: {sorted(ready)}")
+            raise self._bug(f"these ready jobs are in no queue and would never run: {sorted(ready)}")

@@ -25,7 +25,7 @@ from ..schema.timestamps import deadline_after
 
 
 class ScheduleTable:
-    """The schedules of a shard and their live occurrences, as its log entries define them."""
+    """The schedules of a shard's periodic tasks, and the unfinished jobs that these schedules have created."""
 
     def __init__(self) -> None:
         self.by_task: dict[str, ScheduleState] = {}
@@ -49,7 +49,10 @@ class ScheduleTable:
         )
 
     def stop(self, entry: ScheduleStopped) -> None:
-        """Mark a schedule as stopped. It stays in the table so that its occurrence numbers are never reused."""
+        """Mark a schedule as stopped.
+
+        The schedule stays in the table so that its occurrence numbers are never reused.
+        """
         self.by_task[entry.task].stopped = True
 
     def advance(self, entry: ScheduleAdvanced) -> None:
@@ -90,7 +93,7 @@ class ScheduleTable:
             schedule.number = max(schedule.number, number)
 
     def remove_job(self, job: JobId) -> None:
-        """Forget a job that is moving to another primary, in case it is an occurrence."""
+        """Forget `job`, which is moving to another primary, if it is a scheduled run of a periodic task."""
         task, _ = self.occurrences.pop(job, ("", 0))
         if task and self.by_task[task].running == job:
             self.by_task[task].running = NO_JOB

@@ -86,7 +86,9 @@ class Shard(JobQueue):
         }
 
     def allows(self, job: JobId, entry: type[Entry]) -> bool:
-        """Return whether an entry of this type may be applied to `job`. False means that a race made it obsolete.
+        """Return whether a log entry of this type may be applied to `job`.
+
+        False means that the job's state has changed in the meantime, so that the entry is obsolete.
 
         Raises:
             Bug: `TRANSITIONS` has no row for the state of the job and this entry type.
@@ -98,30 +100,33 @@ class Shard(JobQueue):
         try:
             return TRANSITIONS[state, entry]
         except KeyError:
-            raise self._bug(f"no transition for {entry.__name__} on job {job:032x} in state {state.value}") from None
+            raise self._bug(f"cannot apply {entry.__name__} to job {job:032x} in state {state.value}") from None
 
     def apply(self, entry: Entry) -> None:
         """Apply the next entry of the log.
 
         Raises:
-            Bug: `TRANSITIONS` does not list the transition, or marks it as ignored.
+            Bug: The entry is not valid for the job's state: `TRANSITIONS` has no row for it, or marks it as obsolete.
         """
         self.last_index += 1
         self._handlers[type(entry)](entry)
 
     def extend_last_put(self, entry: Put) -> None:
-        """Add the jobs of `entry` as part of the last entry, a `Put` with the same header and timestamps."""
+        """Add the jobs of `entry` to the shard without advancing the log index.
+
+        The jobs become part of the last log entry, which must be a `Put` with the same header and timestamps.
+        """
         self._insert(entry)
 
     @property
     def open_batch(self) -> list[Put]:
-        """The entries of an incomplete batch at the end of the log. Their jobs are not in the shard yet."""
+        """The log entries of a batch of jobs whose last entry has not arrived. These jobs are not in the shard yet."""
         return list(self._open_batch)
 
     def _require_transition(self, job: JobId, entry: Entry) -> JobState:
         next_state = self._next_state(job, type(entry))
         if next_state is None:
-            raise self._bug(f"{entry} for job {job:032x} should have been ignored")
+            raise self._bug(f"the log contains {entry}, which is obsolete for job {job:032x}")
         return next_state
 
     # --- job life cycle -----------------------------------------------------------------------------------------------
@@ -171,7 +176,11 @@ class Shard(JobQueue):
             self._enqueue_ready(header, jobs)
 
     def _insert_records(self, entry: Put) -> None:
-        """Insert jobs with an unshared header as records. As packed jobs, they would grow the header table for ever."""
+        """Insert each job of `entry` as a `JobRecord`, because no other enqueue call can reuse the header of these
+        jobs.
+
+        The compact byte form would add the header to the header table, which never shrinks.
+        """
         due_at_ms = entry.due_at_ms
         state = JobState.DELAYED if due_at_ms else JobState.READY
         for job, params in entry.jobs:
@@ -229,7 +238,10 @@ class Shard(JobQueue):
                 self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + batched_count
 
     def _assign_record(self, job: JobId, packed: bytes | None, entry: Assigned) -> None:
-        """Assign a job that needs a record. `packed` is its packed form, or None if it already has a record."""
+        """Assign a job to a worker, and store the assignment in the job's `JobRecord`.
+
+        `packed` is the job's compact byte form, from which the record is created, or None if the record exists.
+        """
         if packed is None:
             self._require_transition(job, entry)
             record = self.record_of(job)
@@ -355,7 +367,9 @@ class Shard(JobQueue):
         self._prune_if_needed()
 
     def _complete_step(self, record: JobRecord, entry: RetryAt, started_at_ms: int) -> None:
-        """Report a successful workflow step as finished. It stays in the shard to keep its result for later steps."""
+        """Report a successful workflow step as finished. The job stays in the shard, because later steps need its
+        result.
+        """
         if self._limiter is not None:
             self._limiter.release(record.job)
         worker = self._unassign(record)
@@ -495,7 +509,9 @@ class Shard(JobQueue):
         self._rename_member(entry.old, entry.new)
 
     def _rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Move the assignments and pinned jobs of a member from its old incarnation to its new one."""
+        """Replace a member's `old` incarnation with `new` in all jobs that are assigned to or reserved
+        for the member.
+        """
         if old in self.assigned_counts:
             self.assigned_counts[new] = self.assigned_counts.pop(old) + self.assigned_counts.get(new, 0)
         for record in (*self.records.values(), *self.dead.values()):
@@ -509,7 +525,11 @@ class Shard(JobQueue):
         self.uncommitted.rename_member(old, new)
 
     def _retarget_after_restart(self, old: Incarnation) -> None:
-        """Start a new epoch, and pin the unassigned child jobs of the primary's old process to its new process."""
+        """Increase the shard's epoch after the primary has restarted, and update the jobs that only the primary may
+        run.
+
+        These are the unassigned child jobs of broadcasts. They move from the `old` incarnation to the new process.
+        """
         self.epoch += 1
         for record in (*self.records.values(), *self.dead.values()):
             if record.target == old and record.worker is None:

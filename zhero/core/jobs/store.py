@@ -43,11 +43,11 @@ from .unique import UniqueJobs
 
 LIMITER_STATES_MAX_COUNT = 10_000
 STALE_KEYS_MAX_COUNT = 1000
-"""Number of stale keys that the index of runtime schedules may hold, in addition to one for each job record."""
+"""Number of outdated keys that the index of schedules created at runtime may hold, plus one for each job record."""
 TIMESTAMP_MASK = (1 << 48) - 1
-"""Mask for one six-byte timestamp in the prefix of a packed job."""
+"""Bit mask for one six-byte timestamp in the compact byte form of a job."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
-"""The smallest and the largest timestamp, as encoded in the prefix of a packed job."""
+"""The smallest and the largest timestamp, encoded as in the compact byte form of a job."""
 _RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
 
 
@@ -103,7 +103,10 @@ class JobStore:
 
     @property
     def records(self) -> dict[JobId, JobRecord]:
-        """The records of all live jobs that are not packed. Reading this converts in-flight batches to records."""
+        """The `JobRecord` of every live job that is not stored in compact byte form.
+
+        Reading this property creates records for the assigned jobs that so far share an `InFlightBatch`.
+        """
         if self.in_flight_batches:
             self._records.update(self._records_from_batches())
             self.in_flight_batches.clear()
@@ -111,7 +114,7 @@ class JobStore:
         return self._records
 
     def find_schedule_job(self, key: str) -> JobId | None:
-        """Return the newest job of the runtime schedule with this key, or None if that job is not live."""
+        """Return the newest job of the schedule that was created at runtime under `key`, or None if it has finished."""
         job = self._schedule_jobs.get(key)
         return job if job is not None and job in self._records else None
 
@@ -121,19 +124,22 @@ class JobStore:
             self._schedule_jobs = {key: job for key, job in self._schedule_jobs.items() if job in self._records}
 
     def peek_records(self) -> dict[JobId, JobRecord]:
-        """Return a copy of `records` without converting the in-flight batches."""
+        """Return a copy of `records`, without changing how the assigned jobs are stored."""
         return self._records | self._records_from_batches()
 
     def record(self, job: JobId) -> JobRecord | None:
-        """Return the record of `job`, or None. In-flight batches are converted only if the job is in one."""
+        """Return the `JobRecord` of `job`, or None if the job has no record.
+
+        If the job is in an `InFlightBatch`, all such batches are first converted to records.
+        """
         return (self.records if job in self.in_flight_batches else self._records).get(job)
 
     def record_of(self, job: JobId) -> JobRecord:
-        """Return the record of a job that is known to have a record or to be in an in-flight batch."""
+        """Return the `JobRecord` of `job`. The job must have a record or be assigned to a worker."""
         return (self.records if job in self.in_flight_batches else self._records)[job]
 
     def peek_record(self, job: JobId) -> JobRecord | None:
-        """Return the record of `job` for reading only, or None. No in-flight batch is converted."""
+        """Return a read-only `JobRecord` of `job`, or None. Unlike `record`, this never changes how jobs are stored."""
         return (
             self._record_from_batch(job, self.in_flight_batches[job])
             if job in self.in_flight_batches
@@ -141,7 +147,7 @@ class JobStore:
         )
 
     def recorded_jobs(self) -> list[JobId]:
-        """Return all jobs that have a record or are in an in-flight batch."""
+        """Return the ids of all live jobs that have a `JobRecord` or are assigned to a worker."""
         return [*self._records, *self.in_flight_batches]
 
     def _records_from_batches(self) -> dict[JobId, JobRecord]:
@@ -180,12 +186,15 @@ class JobStore:
         return [job for job in jobs if job in self or job in self.results]
 
     def present_jobs(self, jobs: Mapping[JobId, object]) -> set[JobId]:
-        """Return the keys of `jobs` that are live or dead letters. This makes no Python call per job."""
+        """Return those keys of `jobs` that are live jobs or dead letters in this shard. This is fast for many jobs."""
         tables = (self.ready, self.delayed, self.in_flight_batches, self._records, self.dead)
         return set[JobId]().union(*[table.keys() & jobs.keys() for table in tables if table])
 
     def knows_none(self, jobs: Collection[JobId]) -> bool:
-        """Return whether this shard has no trace of any of `jobs`. This is a fast test for the common case."""
+        """Return whether all of `jobs` are completely unknown to this shard.
+
+        This is a fast test for the common case.
+        """
         return self._contains_none(jobs) and self.results.contains_none(jobs) and self.results.imported_none(jobs)
 
     def _contains_none(self, jobs: Collection[JobId]) -> bool:
@@ -208,7 +217,7 @@ class JobStore:
         return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.in_flight_batches]
 
     def in_states(self, states: Collection[JobState]) -> list[JobId]:
-        """Return the live jobs that are in one of `states`. The cost is linear in the result plus all records."""
+        """Return the live jobs that are in one of `states`. The cost is O(jobs returned + job records)."""
         tables = (
             (JobState.READY, self.ready),
             (JobState.DELAYED, self.delayed),
@@ -230,7 +239,7 @@ class JobStore:
         return found
 
     def oldest_wait_ms(self, now_ms: int) -> int:
-        """Return how long the oldest packed ready job has been ready, or 0 if there is none."""
+        """Return how long the oldest ready job has been waiting, or 0. Jobs that have a `JobRecord` are ignored."""
         packed = next(iter(self.ready.values()), None)
         if packed is None:
             return 0
@@ -250,14 +259,14 @@ class JobStore:
     def sort_keys(
         self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
     ) -> tuple[int, list[SortKey]]:
-        """Count the given jobs for a listing, and return the count and their sort keys (`JobInfo.sort_key`).
+        """Count those `jobs` that belong in a job listing, and return the count and their `JobInfo.sort_key` values.
 
-        Broadcast jobs are skipped, because their child jobs are listed. A packed job that sorts after `last` costs
-        about 0.2 microseconds, so a million jobs can be scanned.
+        Broadcast jobs are skipped, because their child jobs are listed instead. A waiting job that sorts after `last`
+        costs about 0.2 microseconds, so a million jobs can be scanned.
 
         Args:
             task: The only task to include, or None for all tasks.
-            last: The last sort key that the caller needs. Jobs after it are counted, but their keys may be omitted.
+            last: The last sort key that the caller needs. Later jobs are counted, but their keys may be omitted.
         """
         ready, delayed = self.ready, self.delayed
         prefixes = None if task is None else self.headers.prefixes_of(task)
@@ -311,7 +320,7 @@ class JobStore:
         return job not in self and (job in self.results or self.results.was_imported(job))
 
     def occurrence_of(self, record: JobRecord) -> int:
-        """Return the occurrence number of a live job or of its parent, or 0 if it is not a scheduled run."""
+        """Return which run of its schedule a job (or the job's parent) is, or 0 if no schedule created the job."""
         return self.occurrences.get(record.parent or record.job, ("", 0))[1]
 
     def header_of(self, job: JobId) -> Header:
@@ -367,9 +376,9 @@ class JobStore:
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:
-        """Return the outcome of a workflow step that is still live but counts as finished, or None.
+        """Return the outcome of a workflow step that is still in the shard although users see it as finished.
 
-        Such a step has either succeeded, or is cancelled because its workflow has failed.
+        Such a step has either succeeded, or is cancelled because its workflow has failed. Return None for other jobs.
         """
         record = self._records.get(job)
         if record is None or record.header.step is None:
@@ -382,13 +391,18 @@ class JobStore:
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
 
     def finished_step_count(self) -> int:
-        """Count the live workflow steps that users see as finished: they succeeded, or their workflow has ended."""
+        """Count the workflow steps that are still in the shard although they have succeeded or their workflow has
+        ended.
+        """
         steps, live = self.steps, self._records
         finished = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
         return len(finished.union(steps.completed))
 
     def _lookup(self, job: JobId) -> tuple[Header, bytes] | None:
-        """Return the header and arguments of a job that is ready, is assigned or has a record, or else None."""
+        """Return the header and arguments of a live job, or None.
+
+        A delayed job is found only if it has a `JobRecord`.
+        """
         packed = self.ready.get(job) or self.in_flight_jobs.get(job)
         if packed is not None:
             return self.headers.header_of(packed), packed[PREFIX_BYTES:]
@@ -420,7 +434,7 @@ class JobStore:
             self._progress[job] = progress
 
     def _ensure_record(self, job: JobId) -> JobRecord:
-        """Return the record of a live job, and create it if the job is packed."""
+        """Return the `JobRecord` of a live job. If the job is stored in compact byte form, convert it to a record."""
         record = self.records.get(job)
         if record is None:
             packed, state = self.ready.pop(job, None), JobState.READY
@@ -435,7 +449,7 @@ class JobStore:
         return JobRecord(job, header, packed[PREFIX_BYTES:], enqueued_at_ms, state, due_at_ms=due_at_ms)
 
     def _read_prefix(self, packed: bytes) -> tuple[Header, int, int]:
-        """Return the header, the enqueue time and the due time of a packed job."""
+        """Decode the header, the enqueue time and the due time from the compact byte form of a job."""
         prefix = int.from_bytes(packed[:PREFIX_BYTES])
         return self.headers.by_number[prefix >> 96], prefix >> 48 & TIMESTAMP_MASK, prefix & TIMESTAMP_MASK
 
@@ -449,7 +463,7 @@ class JobStore:
         self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + 1
 
     def _unassign(self, record: JobRecord) -> Incarnation | None:
-        """End the assignment of a job, and return the worker that had it, if any."""
+        """End the assignment of a job. Return the worker to which the job was assigned, or None."""
         worker, record.worker = record.worker, None
         if self._progress:
             self._progress.pop(record.job, None)
@@ -481,10 +495,10 @@ class JobStore:
                 del self.assigned_counts[worker]
 
     def _finish_batch(self, batch: FinishedBatch, size: int) -> None:
-        """Finish a batch of assigned jobs that the caller has already removed from their containers.
+        """Record that a batch of assigned jobs has finished. This is the bulk form of `_finish`.
 
-        This is the bulk form of `_finish`. The batch must not contain child jobs or scheduled runs. `size` is the total
-        payload size of its jobs.
+        The caller must already have removed the jobs from the store's dicts. The batch must not contain child jobs of
+        broadcasts or scheduled runs. `size` is the total payload size of the jobs.
         """
         jobs, header, at_ms = batch.jobs, batch.header, batch.at_ms
         if header is None:
@@ -559,7 +573,10 @@ class JobStore:
         return finished_job
 
     def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
-        """Release the key of a finished unique job. A successful job may block duplicates until its window ends."""
+        """Release the deduplication key of a finished unique job.
+
+        If the job succeeded, it keeps rejecting duplicates until the period of its deduplication rule ends.
+        """
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
@@ -568,7 +585,9 @@ class JobStore:
         self._release_next_unique(record)
 
     def _release_next_unique(self, record: JobRecord) -> None:
-        """Remove a job from the unique index. `JobQueue` extends this to queue the next job with the same key."""
+        """Remove a job from the index of unique jobs. `JobQueue` overrides this to queue the next job with the same
+        key.
+        """
         self.unique.remove(record)
 
     def _record_child_outcome(self, child: JobRecord, outcome: Outcome) -> None:
@@ -599,13 +618,13 @@ class JobStore:
         if len(records) != len(self._records) + len(
             self.in_flight_batches
         ) or not self.in_flight_batches.keys().isdisjoint(self.occurrences):
-            raise self._bug("a job in an in-flight batch also has a record or is a scheduled run")
+            raise self._bug("a job in `in_flight_batches` must not have a `JobRecord` or be a scheduled run")
         are_disjoint = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
         if not are_disjoint or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
-            raise self._bug("a job is in two containers")
-        for jobs, description in ((self.occurrences, "an occurrence"), (self.keyed, "a keyed id")):
+            raise self._bug("a job is stored in more than one of `ready`, `delayed`, `records` and `dead`")
+        for jobs, description in ((self.occurrences, "occurrences"), (self.keyed, "keyed")):
             if any(job not in ready and job not in delayed and job not in records for job in jobs):
-                raise self._bug(f"{description} refers to a job that is not live")
+                raise self._bug(f"`{description}` contains a job that is not live")
 
     def _check_records(self, records: dict[JobId, JobRecord]) -> None:
         state_counts = dict.fromkeys(self._state_counts, 0)
@@ -616,9 +635,9 @@ class JobStore:
             state_counts[state] += 1
             size += record.size
             if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (worker is not None):
-                raise self._bug(f"worker and state disagree in {record}")
+                raise self._bug(f"a job must have a worker exactly when it is assigned or running: {record}")
             if (state is JobState.BROADCAST) != (record.job in self.broadcasts):
-                raise self._bug(f"child jobs and state disagree in {record}")
+                raise self._bug(f"a job must be in `broadcasts` exactly when its state is BROADCAST: {record}")
             if record.parent and (
                 record.parent not in self.broadcasts or record.job not in self.broadcasts[record.parent].pending
             ):
@@ -626,13 +645,13 @@ class JobStore:
             if worker is not None:
                 assigned_counts[worker] = assigned_counts.get(worker, 0) + 1
         if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
-            raise self._bug("unique jobs are miscounted")
+            raise self._bug("the index of unique jobs and the job records have different numbers of unique jobs")
         if state_counts != self._state_counts:
             raise self._bug(f"state counts are {self._state_counts}, expected {state_counts}")
         if assigned_counts != self.assigned_counts:
             raise self._bug(f"assignment counts are {self.assigned_counts}, expected {assigned_counts}")
         if size != self.bytes:
-            raise self._bug("bytes are miscounted")
+            raise self._bug("the byte counter differs from the total size of the live jobs")
 
     def _bug(self, description: str) -> Bug:
         return Bug(f"shard {self.name}: {description}")

@@ -1,12 +1,12 @@
-"""Compaction: the chunks that hold the state of all jobs that changed since the last compaction.
+"""Journal compaction, which replaces log entries with chunks that hold the current state of the changed jobs.
 
 Chunks are append-only. The newest chunk that mentions a job is authoritative, so a changed job is simply written again,
-and a finished job is listed as removed. Queued jobs, which make up most of a backlog, are written by the thousand.
+and a finished job is listed as removed. Queued jobs, which make up most of a backlog, are written in bulk.
 
-Old chunks accumulate outdated state. When that exceeds the live data, a rewrite begins: each compaction also writes a
-share of all live jobs, and at the end the older chunks are deleted. The share is proportional to the activity since the
-last compaction, so no compaction takes long, and the journal holds at most about three times the live data. If the
-process stops during a rewrite, only the progress of the rewrite is lost.
+Old chunks accumulate outdated state. When there is more outdated data than live data, a *rewrite* begins: each
+compaction also writes a share of all live jobs, and at the end the older chunks are deleted. The share is proportional
+to the activity since the last compaction, so no compaction takes long, and the journal holds at most about three times
+the live data. If the process stops during a rewrite, only the progress of the rewrite is lost.
 """
 
 from __future__ import annotations
@@ -49,13 +49,17 @@ from ..schema.records import PREFIX_BYTES, BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
 
 CHUNK_BYTES = 1024 * 1024
-"""The approximate size of a chunk."""
+"""The approximate size of one chunk of job state in the journal."""
 SLACK_BYTES = 8 * 1024 * 1024
-"""The amount of outdated data that never triggers a rewrite, however little is live."""
+"""The amount of outdated data that the journal may always contain without being rewritten."""
 REWRITE_FACTOR = 2
-"""The size of a compaction's share of a rewrite, relative to its other output or to the entries that it replaces."""
+"""Controls how fast the journal is rewritten to remove outdated data.
+
+Each compaction rewrites this many times the size of its normal output, or of the log entries that it replaces if these
+are larger.
+"""
 BATCH_COUNT = 100
-"""How many queued jobs are looked up together. They go into one chunk, however large they are."""
+"""How many queued jobs a compaction looks up at once. These jobs go into one chunk, whatever their size."""
 QUEUED_BYTES = PREFIX_BYTES + 20
 """The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
@@ -66,7 +70,7 @@ _MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted
 
 
 class Compaction:
-    """The changes of one shard that its next compaction must write.
+    """Tracks which jobs of one shard have changed, and builds the journal chunks that store their current state.
 
     Args:
         next_chunk: The number of the next chunk.
@@ -97,7 +101,7 @@ class Compaction:
     # --- tracking changes ---------------------------------------------------------------------------------------------
 
     def track_entry(self, entry: Entry, shard: Shard) -> None:
-        """Mark the jobs of an entry as changed, and add the entry's approximate size."""
+        """Mark the jobs that a log entry affects as changed, and add the entry's approximate size to `bytes`."""
         changed = self._changed
         self.bytes += 100
         if isinstance(entry, Put):
@@ -137,13 +141,16 @@ class Compaction:
         self._track_new([job for job, _ in chunk.delayed], is_delayed=True)
 
     def _track_new(self, jobs: list[JobId], *, is_delayed: bool) -> None:
-        """Track new jobs, except those whose id is already marked as changed and may appear in an earlier chunk."""
+        """Record newly enqueued jobs for the next compaction.
+
+        An id that is already marked as changed is skipped. It stays marked, because it may appear in an earlier chunk.
+        """
         if self._changed and not self._changed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._changed]
         (self._delayed if is_delayed else self._ready).extend(jobs)
 
     def _track_unqueued(self, chunk: Chunk) -> None:
-        """Mark all jobs of a chunk as changed, except the queued ones."""
+        """Mark the jobs of a chunk as changed, except those in the chunk's `ready` and `delayed` lists."""
         for record in (*chunk.records, *chunk.dead):
             self._changed[record.job] = None
             self.bytes += 200 + record.size
@@ -154,7 +161,10 @@ class Compaction:
         self.bytes += sum([25 + len(packed) for _, packed in (*chunk.ready, *chunk.delayed)])
 
     def prune(self, shard: Shard) -> None:
-        """Stop tracking jobs that were enqueued and have expired since the last compaction. No chunk mentions them."""
+        """Stop tracking the jobs that were enqueued after the last compaction and whose results have already expired.
+
+        The journal's chunks do not contain these jobs, so nothing needs to be written about them.
+        """
         enqueued = {*self._ready, *self._delayed}
         gone = {job for job in enqueued if job not in shard and job not in shard.results}
         self._ready = [job for job in self._ready if job not in gone]
@@ -201,7 +211,11 @@ class Compaction:
         return builder.chunks, results
 
     def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder) -> None:
-        """Start a rewrite if there is too much outdated data, and add the next share of live jobs."""
+        """Advance the gradual rewrite that removes outdated data from the journal, by adding some live jobs to
+        `builder`.
+
+        If no rewrite is in progress, start a rewrite only if the journal has too much outdated data.
+        """
         queued = len(shard.ready) + len(shard.delayed)
         live = shard.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
         if not self._rewrite_from and self._size > 2 * live + SLACK_BYTES:
@@ -242,7 +256,7 @@ class _JournalChunkBuilder:
         self.size += size
 
     def add_queued(self, queue: dict[JobId, bytes], jobs: list[JobId]) -> list[JobId]:
-        """Add those of the jobs that are in `queue`, and return the others."""
+        """Add those `jobs` that are in `queue` to the current chunk, and return the jobs that are not in `queue`."""
         found = [(job, packed) for job, packed in zip(jobs, map(queue.get, jobs), strict=True) if packed is not None]
         if found:
             self._grow(sum([len(packed) for _, packed in found]) + 20 * len(found))
@@ -252,7 +266,10 @@ class _JournalChunkBuilder:
         return [] if len(found) == len(jobs) else [job for job in jobs if job not in queue]
 
     def add(self, job: JobId) -> None:
-        """Add the state of a job if it is in the shard. Broadcasts and child jobs are left to `add_broadcast`."""
+        """Add the state of a job if the job is in the shard.
+
+        Broadcast jobs and their child jobs are skipped; use `add_broadcast` for them.
+        """
         shard = self._shard
         packed, is_ready = shard.ready.get(job), True
         if packed is None:
@@ -276,7 +293,9 @@ class _JournalChunkBuilder:
             self._chunk.keyed.append(job)
 
     def add_broadcast(self, job: JobId) -> None:
-        """Add a broadcast job and its unfinished child jobs to one chunk, because they are valid only together."""
+        """Add a broadcast job and its unfinished child jobs to the same chunk, because they can only be restored
+        together.
+        """
         shard, broadcast = self._shard, self._shard.broadcasts[job]
         records = [_copy_for_storage(shard.records[job_id]) for job_id in (job, *broadcast.pending)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
@@ -288,13 +307,16 @@ class _JournalChunkBuilder:
             self._chunk.keyed.append(job)
 
     def add_removed(self, jobs: list[JobId]) -> None:
-        """List jobs as removed from the shard."""
+        """Record in the current chunk that these jobs are no longer in the shard."""
         self._grow(17 * len(jobs))
         self._removed += jobs
 
 
 def _copy_for_storage(record: JobRecord) -> JobRecord:
-    """Copy a record for storage. No entry records a start, so a running job is stored as assigned."""
+    """Return a copy of a job record for the journal.
+
+    The state RUNNING is stored as ASSIGNED, because the log does not record when a job starts.
+    """
     if record.state is JobState.RUNNING:
         return replace(record, state=JobState.ASSIGNED, started_at_ms=0)
     return replace(record)

@@ -1,17 +1,19 @@
 """The writer that sends the entries of all local shards and replicas to the journal.
 
-Each shard and each replica has one segment in the journal (see `schema/journal.py`). At the end of each input, all new
-entries leave as one `Persist` effect with a ticket. When the runtime confirms the ticket, each shard learns how far it
-is journaled. An entry is committed only once the journal has it, and a backup acknowledges only journaled entries.
+Each shard and each replica has one segment in the journal (see `schema/journal.py`). After the engine has handled a
+message, call or timer, the writer emits all new log entries as one `Persist` effect with a sequence number, the
+*ticket*. When the runtime confirms the ticket, the writer records how much of each shard's log is in the journal. An
+entry is committed only once the journal has it, and a backup acknowledges only journaled entries.
 
 Every change adds an entry, so the writer periodically compacts a segment: it replaces the entries with the state of the
 jobs that changed (`compaction.py`). Snapshot chunks are compacted as soon as they arrive.
 
 A journal that the user did not configure may fall behind (`Limits.journal_wait_ms`), because its disk is full or slow.
-The journal is then late: the node neither waits for it nor writes to it, and only tracks which jobs change. When the
-outstanding writes are done and the disk has space, a compaction of every segment brings the journal up to date.
+The journal is then *late*: the node neither waits for the journal nor writes to it, and only tracks which jobs change.
+When the outstanding writes are done and the disk has space, a compaction of every segment brings the journal up to
+date.
 
-Per segment, the writer tracks at most twice `COMPACT_AFTER_COUNT` jobs (or those of one input) and
+Per segment, the writer tracks at most twice `COMPACT_AFTER_COUNT` jobs (or the jobs of one message or call) and
 `COMPACT_AFTER_BYTES` of entries. While the journal is late, the bound is twice the number of live jobs and results.
 """
 
@@ -47,13 +49,19 @@ from ..schema.values import Pause
 from .compaction import Compaction
 
 COMPACT_AFTER_COUNT = 20_000
-"""The number of changed jobs that triggers a compaction, which takes about 20 ms. Most have finished by then."""
+"""The number of changed jobs that triggers a compaction of the journal.
+
+Such a compaction takes about 20 ms. Most of the jobs have finished by then.
+"""
 COMPACT_AFTER_BYTES = 8 * 1024 * 1024
-"""The size of entries that triggers a compaction, or a quarter of the shard's arguments if that is larger."""
+"""The total size of log entries that triggers a compaction of the journal.
+
+For a large shard, the threshold is a quarter of the size of the jobs' arguments instead.
+"""
 NEXT_TICKET = 0
-"""A placeholder for the ticket of the next write."""
+"""A placeholder for the sequence number (ticket) of the next journal write, which is not assigned yet."""
 IMPORTED_MAX_COUNT = 1_000
-"""How many ids of imported shards a segment stores. The oldest is evicted."""
+"""Maximum number of merged shards whose ids the journal remembers for each shard. The oldest ids are dropped."""
 
 
 @dataclass(slots=True)
@@ -72,7 +80,8 @@ class JournalWriter:
 
     Args:
         sources_of: Returns the shards that are known to have been merged into a shard.
-        wait_ms: How long to wait for a write before the journal counts as late; 0 means indefinitely.
+        wait_ms: How long to wait for a write before the node continues without waiting for the journal; 0 means
+            indefinitely.
         is_enabled: Whether the node has a journal.
     """
 
@@ -118,11 +127,14 @@ class JournalWriter:
 
     @property
     def can_keep_ready_jobs(self) -> bool:
-        """Whether a stopping node may leave ready jobs in the journal, because the user configured it for restarts."""
+        """Whether this node may stop while it has ready jobs, and leave them in its journal for the next start.
+
+        This requires a journal that is up to date and that the user has configured explicitly.
+        """
         return self.is_current and not self._wait_ms
 
     def attach(self, log: ShardLog | Replica, stored: StoredSegment) -> None:
-        """Associate a recovered shard or replica with the segment that it was read from."""
+        """Continue to write a recovered shard or replica to the part of the journal (segment) that it was read from."""
         imported = dict.fromkeys(stored.imported)
         compaction = Compaction(stored.next_chunk, stored.chunks_bytes)
         segment = _Segment(stored.segment, log, stored.shard_id, compaction, len(stored.contents.headers), imported)
@@ -134,7 +146,9 @@ class JournalWriter:
     # --- writing --------------------------------------------------------------------------------------------------
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
-        """Write all changes since the last flush. `delayed` is the id of the delayed shard, if known."""
+        """Write all changes since the last flush to the journal. `delayed` is the shard id of the delayed queue, if
+        known.
+        """
         self._outbox.pending_work.journal = False
         if not self.is_enabled or self.has_failed:
             return
@@ -176,13 +190,16 @@ class JournalWriter:
         return [*[(log, log.id) for log in self._shards], *[(replica, name) for name, replica in self._replicas]]
 
     def _logs_with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
-        """Return the logs that have new entries. In a steady cluster, all have a segment and nothing else changes."""
+        """Return the shards and replicas that have log entries which are not in the journal yet.
+
+        Only shards that the journal already stores are examined, which is enough while the cluster does not change.
+        """
         return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.unjournaled_entries]
 
     def _delete_segments(self, ops: list[JournalOp]) -> None:
-        """Delete the segments of shards that are no longer on this node.
+        """Delete from the journal the shards and replicas that this node no longer has.
 
-        A segment keeps its log alive, so no other object can have the same `id()`.
+        Shards are compared by `id()`. This is safe, because the writer holds a reference to each journaled shard.
         """
         logs = {id(log) for log, _ in self._all_logs()}
         for key in [key for key in self._segments if key not in logs]:
@@ -213,7 +230,10 @@ class JournalWriter:
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
     ) -> int | None:
-        """Write the new entries of one shard. Return the last index written, or None if it is unchanged."""
+        """Write the new log entries of one shard.
+
+        Return the last log index written, or None if there is no new index.
+        """
         if isinstance(log, Replica) and log.unjournaled_chunks:
             # Entries that arrived with the chunks are already applied, so the compaction includes them.
             return self._write_state(segment, log, ops, now_ms)
@@ -231,7 +251,10 @@ class JournalWriter:
         return log.shard.last_index
 
     def _write_state(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int | None:
-        """Write the current state of all changed jobs. Return the last index written, or None if not in sync."""
+        """Write the current state of all changed jobs of one shard, instead of its log entries.
+
+        Return the last log index that this state covers, or None for a replica that is not in sync yet.
+        """
         _track_unwritten(segment, log)
         ops.append(self._compact(segment, log, now_ms))
         batch = log.shard.open_batch
@@ -244,7 +267,10 @@ class JournalWriter:
         return log.shard.last_index
 
     def _track_only(self, segment: _Segment, log: ShardLog | Replica) -> None:
-        """Record which jobs have changed while the journal is late, so that a later compaction writes them."""
+        """Record which jobs have changed, without writing them, because the journal has fallen behind.
+
+        A later compaction writes these jobs.
+        """
         _track_unwritten(segment, log)
         if segment.compaction.count > 2 * max(COMPACT_AFTER_COUNT, segment.pruned_count) and not log.shard.open_batch:
             segment.compaction.prune(log.shard)
@@ -293,7 +319,7 @@ class JournalWriter:
     # --- completed writes ---------------------------------------------------------------------------------------------
 
     def handle_persisted(self, ticket: int) -> None:
-        """Record that the journal has completed all writes up to `ticket`."""
+        """Record that all journal writes up to the sequence number `ticket` have completed."""
         while self._in_flight and self._in_flight[0][0] <= ticket:
             for log, last_index in self._in_flight.popleft()[2]:
                 if isinstance(log, Replica):
@@ -332,11 +358,11 @@ class JournalWriter:
     # --- late journal -------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
-        """Return when to check for an overdue write."""
+        """Return the time at which to check whether a journal write is taking too long, or None."""
         return self._check_at_ms
 
     def tick(self, now_ms: int) -> None:
-        """Mark the journal as late if a write has been outstanding for too long."""
+        """Stop waiting for the journal if a write has been in progress for too long."""
         if self._check_at_ms is None or now_ms < self._check_at_ms:
             return
         self._check_at_ms = None
@@ -356,7 +382,10 @@ class JournalWriter:
             self._outbox.emit(JournalLate(is_over=not is_late))
 
     def _catch_up(self) -> None:
-        """Schedule the write that brings a late journal up to date, if it has no outstanding writes and has space."""
+        """Schedule one write that brings the journal up to date after it has fallen behind.
+
+        Nothing is scheduled while earlier writes are still in progress, or while the disk is full.
+        """
         if self._is_late and self._catch_up_ticket is None and not (self._in_flight or self._is_disk_full):
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
@@ -370,7 +399,7 @@ class JournalWriter:
         self._outbox.emit(JournalLost(reason))
 
     def imported_shards(self) -> Iterator[tuple[ShardId, ShardId]]:
-        """Yield (source, destination) for every shard that was merged into a journaled shard."""
+        """Yield a pair of shard ids (source, destination) for each merge of shards that the journal has recorded."""
         for segment in self._segments.values():
             for source in segment.imported:
                 yield source, segment.name
@@ -384,15 +413,18 @@ class JournalWriter:
         if not self.is_current or not self._segments:
             return
         if any(log.unjournaled_entries for log, _ in self._all_logs()):
-            raise Bug("entries were not flushed to the journal")
+            raise Bug("some log entries were not passed to the journal")
         if {id(log): name for log, name in self._all_logs()} != {
             key: item.name for key, item in self._segments.items()
         }:
-            raise Bug("the journal's segments do not match the local shards and replicas")
+            raise Bug("the shards in the journal differ from this node's shards and replicas")
 
 
 def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:
-    """Mark the jobs in a log's unwritten entries and chunks as changed, so that the next compaction writes them."""
+    """Mark as changed the jobs in the log entries and snapshot chunks that are not in the journal yet.
+
+    The next compaction then writes the state of these jobs.
+    """
     if isinstance(log, Replica):
         chunks, log.unjournaled_chunks = log.unjournaled_chunks, []
         for chunk in chunks:

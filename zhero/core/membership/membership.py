@@ -2,7 +2,7 @@
 
 A frame that is addressed to another incarnation is dropped. For other frames the sender decides what happens:
 
-- From a member, the frame counts as a sign that it is alive, and its ack and reliable messages go through the link.
+- From a member, the frame counts as a sign that it is alive, and its ack and reliable messages are passed to `Link`.
 - From a departed incarnation, only updates about this node are applied. A dead sender is notified that it is dead.
 - From any other sender, only client requests, join requests, identity conflicts and updates about this node are
   accepted.
@@ -54,9 +54,12 @@ CLIENT_MESSAGES = (ClientRequest, AbandonRequest, Hello)
 DRIFT_INTERVAL_MS = 50
 """The shortest time in which the clocks of two members can drift 1 ms apart, if each is wrong by at most 1 %."""
 TASKS_REQUEST_DELAY_MS = 2_000
-"""Minimum time between receiving a task table and requesting it again. Heartbeats in transit may have an old hash."""
+"""Minimum time between receiving a member's list of tasks and requesting that list again.
+
+Heartbeats that were already in transit may still contain the hash of the old list.
+"""
 TASKS_REQUEST_RETRY_MS = 10_000
-"""Time after which an unanswered request for a task table is repeated. The reply can be slow."""
+"""Time after which an unanswered request for a member's list of tasks is repeated. The reply can be slow."""
 
 
 class Membership:
@@ -64,8 +67,8 @@ class Membership:
 
     Args:
         on_joined: Called when this node has become a member.
-        on_rejoined: Called with the previous incarnation when this node has rejoined as a new one.
-        on_tasks_changed: Called when another member's task table has changed.
+        on_rejoined: Called with the previous incarnation when this node has rejoined under a new incarnation.
+        on_tasks_changed: Called when the tasks that another member defines have changed.
         count_assigned: Returns the number of jobs that are assigned to this node.
     """
 
@@ -124,7 +127,10 @@ class Membership:
         self._joining.update_seeds(seeds, now_ms)
 
     def detect_pause(self, now_ms: int) -> int:
-        """Return for how many milliseconds the process was paused, and update the lease. Call this before any input."""
+        """Return for how many milliseconds this process was stalled since the engine was last called, or 0.
+
+        This also updates the quorum lease. Call it before handling any message, call or timer.
+        """
         paused_ms = self._detector.detect_pause(now_ms)
         if self.majority.is_enabled:
             self.majority.update_lease(now_ms)
@@ -173,7 +179,7 @@ class Membership:
         return messages
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
-        """Handle the membership messages from a member, and return its other messages."""
+        """Handle the membership messages among `messages`, and return the remaining messages."""
         self._pending_work.cluster = True
         other_messages: list[Message] = []
         for message in messages:
@@ -217,7 +223,7 @@ class Membership:
         return other_messages
 
     def _handle_updates_about_self(self, frame: Frame, now_ms: int) -> None:
-        """Apply the updates about this node from a sender that is not a member, and ignore all its other updates."""
+        """Apply what a non-member reports about this node's state. Ignore what it reports about other nodes."""
         for message in frame.messages:
             if isinstance(message, MemberUpdates):
                 about_self = [
@@ -231,7 +237,10 @@ class Membership:
     def _introduce_if_suspected(
         self, sender: Incarnation, message: MemberUpdates, about_self: list[MemberUpdate]
     ) -> None:
-        """Introduce this node to an unknown member that suspects it, so that the suspicion can be refuted."""
+        """Send this node's member list to an unknown sender that suspects this node of being dead.
+
+        Once the two nodes know each other, this node can refute the suspicion.
+        """
         sender_update = next(
             (
                 update
@@ -249,7 +258,10 @@ class Membership:
         return bool(self._leave_messages)
 
     def process_leave_messages(self, now_ms: int) -> None:
-        """Remove the members whose leave messages were deferred until their other messages had been handled."""
+        """Remove the members that have sent a leave message.
+
+        Leave messages are deferred until this call, so that the other messages of those members are handled first.
+        """
         leave_messages, self._leave_messages = self._leave_messages, []
         for sender, message in leave_messages:
             self._swim.handle_updates(sender, message, now_ms)
@@ -309,7 +321,10 @@ class Membership:
             self._update_task_table(member, heartbeat.tasks_hash, now_ms)
 
     def _update_task_table(self, member: Member, tasks_hash: int, now_ms: int) -> None:
-        """Copy a member's task table from another member with the same hash, or else request it."""
+        """Obtain the list of tasks of a member whose heartbeat announces a new `tasks_hash`.
+
+        The list is copied from another member that has the same hash, or else requested from the member.
+        """
         same_table_member = next((other for other in self._member_list if other.tasks_hash == tasks_hash), None)
         if same_table_member is not None:
             member.specs, member.tasks_hash = dict(same_table_member.specs), tasks_hash
@@ -326,7 +341,7 @@ class Membership:
         self.send_task_table(sender)
 
     def send_task_table(self, to: Incarnation) -> None:
-        """Send this node's task table and all pauses to a member."""
+        """Send the list of tasks that this node can run, and all known pause rules, to a member."""
         local = self._member_list.local
         specs = list(local.specs.values())
         pauses = self._member_list.pauses.known
@@ -369,7 +384,10 @@ class Membership:
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether this node may have been declared dead during a pause, or has no quorum lease."""
+        """Whether this node must not start jobs, because it is unsure that it is still a member.
+
+        This is the case after a long stall of the process, and while the node cannot reach a required majority.
+        """
         return self._detector.is_unconfirmed or not self.majority.has_lease
 
     def _reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
@@ -415,7 +433,9 @@ class Membership:
         self.majority.tick(now_ms)
 
     def process_pending(self, now_ms: int) -> None:
-        """Update the lease and drop the state of departed members. Call this after any change."""
+        """Update the quorum lease, and drop the state of members that are gone. Call this after the members have
+        changed.
+        """
         self.majority.update_lease(now_ms)
         self._detector.process_pending()
         self._joining.process_pending()
@@ -436,7 +456,7 @@ class Membership:
         )
 
     def check(self) -> None:
-        """Check the invariants of the link and the member list.
+        """Check the invariants of the reliable connections and of the member list.
 
         Raises:
             Bug: An invariant does not hold.

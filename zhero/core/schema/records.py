@@ -23,7 +23,10 @@ from .values import Header, JobState, Outcome, Status
 from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
-"""The size of a packed job's prefix: header number (4 bytes), enqueue time (6), due time (6; 0 if never delayed)."""
+"""The size of the prefix that precedes the arguments in the compact byte form of a job.
+
+The prefix holds the header number (4 bytes), the enqueue time (6 bytes) and the due time (6 bytes; 0 if not delayed).
+"""
 
 
 @dataclass(slots=True)
@@ -31,9 +34,10 @@ class JobRecord:
     """The mutable state that the primary keeps for a job once it has been assigned.
 
     Attributes:
-        attempt: The number of starts. It is part of the fencing token.
+        attempt: How often the job has been started. This number is part of the fencing token.
         tries: The number of finished runs that count against `retries`.
-        target: For a child job, the only member that may run it. For a doubtful job, the unreachable primary.
+        target: For the child job of a broadcast, the only member that may run it. For a job in the state DOUBTFUL, the
+            unreachable primary that may have started it.
         keyed: For a dead letter, whether it had a custom id.
         crash_count: The number of members that died while they ran this job.
         ended_at_ms: For a dead letter, when its last run finished.
@@ -61,7 +65,9 @@ class JobRecord:
 
     @property
     def is_completed_step(self) -> bool:
-        """Whether the job is a workflow step that has succeeded, and is parked to hold its result for later steps."""
+        """Whether the job is a workflow step that has succeeded, and stays in the shard because later steps need its
+        result.
+        """
         return (
             self.header.step is not None
             and self.state is JobState.DELAYED
@@ -87,8 +93,8 @@ class JobRecord:
 class InFlightBatch:
     """The shared state of jobs that have one header and were assigned together for the first time.
 
-    It saves one `JobRecord` per job for as long as nothing else happens to them. The primary does not know whether they
-    have started.
+    The jobs share this object until their state changes again, which avoids one `JobRecord` per job. The primary does
+    not know whether the jobs have started.
     """
 
     header: Header
@@ -184,7 +190,7 @@ class FinishedBatch:
 
 @dataclass(frozen=True, slots=True)
 class UniqueWindow:
-    """The time until which a finished job still blocks duplicates with this `key` (see `UniqueKey`)."""
+    """The time until which a finished job still rejects duplicates that have this deduplication `key`."""
 
     key: bytes
     until_ms: int
@@ -230,20 +236,20 @@ class Chunk:
     """A part of a shard's state, in the form that is sent and stored.
 
     Attributes:
-        headers: The headers that the packed jobs refer to.
-        ready: Packed jobs that are ready.
-        delayed: Packed jobs that are due later.
+        headers: The job headers, to which the jobs in `ready` and `delayed` refer by number.
+        ready: The ready jobs, in compact byte form.
+        delayed: The jobs that are due later, in compact byte form.
         records: Live jobs that have a record.
         dead: Dead letters.
         broadcasts: The progress of each broadcast job.
         schedules: The schedules of periodic tasks.
         occurrences: The job id, task name and number of each live occurrence.
-        keyed: The live jobs whose ids must be remembered after they finish.
+        keyed: The live jobs with custom ids, which must be remembered after the jobs finish.
         results: The stored outcomes of finished jobs.
-        keyed_ids: The ids of finished keyed jobs, each with its expiry time.
+        keyed_ids: The finished jobs with custom ids, each with the expiry time of the id.
         tombstones: The ids of recently finished jobs, each with its expiry time.
         epoch: The epoch of the shard.
-        limiter_states: The state of rate limits whose next start is far in the future.
+        limiter_states: The states of the rate limits that will not allow another job to start for a long time.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -302,7 +308,7 @@ class Chunk:
         )
 
     def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:
-        """Return the chunk with its at-most-once jobs marked as doubtful, because `primary` may have started them.
+        """Return a copy of the chunk in which the at-most-once jobs are marked as possibly started by `primary`.
 
         Use this when the primary became unreachable and may still be running. Occurrences of periodic tasks are not
         marked: each side of a network partition creates its own.
@@ -346,7 +352,9 @@ class Chunk:
         return replace(self, ready=ready, delayed=delayed, records=records + doubtful)
 
     def filtered(self, includes: Callable[[JobId], bool], tasks: Container[str]) -> Chunk:
-        """Return a copy with only the jobs for which `includes` is true, and only the schedules of `tasks`."""
+        """Return a copy of the chunk that contains only the jobs selected by `includes` and the
+        schedules of `tasks`.
+        """
         return replace(
             self,
             ready=[item for item in self.ready if includes(item[0])],
@@ -363,7 +371,10 @@ class Chunk:
 
 
 def _shift_queued(queue: list[tuple[JobId, bytes]], offset_ms: int) -> list[tuple[JobId, bytes]]:
-    """Add `offset_ms` to the timestamps of packed jobs. Jobs that were enqueued together reuse one shifted prefix."""
+    """Return a copy of `queue` in which `offset_ms` is added to the timestamps of each job.
+
+    Jobs that were enqueued together have the same timestamps, so these are converted only once.
+    """
     shifted: list[tuple[JobId, bytes]] = []
     old_prefix = new_prefix = b""
     for job, packed in queue:
@@ -393,7 +404,10 @@ def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
 
 
 def broadcast_outcome(children: list[Outcome]) -> Outcome:
-    """Combine the outcomes of a broadcast's child jobs. The broadcast succeeds if every child that ran succeeded."""
+    """Combine the outcomes of a broadcast's child jobs.
+
+    The broadcast succeeds if every child job that ran succeeded.
+    """
     ran = [child for child in children if child.status is not Status.SKIPPED]
     if not ran:
         return Outcome(Status.SKIPPED)

@@ -4,7 +4,7 @@ The codec checks only types. An authenticated member could still send a join num
 Such a value would break this node long after the message arrived, and would spread to other members. Every value that
 the node keeps is therefore checked here first. An invalid value is dropped, and a `PeerMisbehaved` event is emitted.
 
-The checks add no per-job cost on the fast path: an entry is checked as a whole, and chunks are rare.
+The checks add no per-job cost on the fast path: a log entry is checked as a whole, and chunks are rare.
 
 Some errors cannot be detected in advance. If a message handler raises, the engine emits `misbehavior_event` and
 continues with the rest of the frame. Between correct members this indicates a bug in zhero, so the simulator and the
@@ -59,7 +59,7 @@ from .values import Header, JobState, Pause, Progress, TaskSpec
 from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
-"""The maximum total length of the names of a task's sensitive parameters, and of its `unique` parameters."""
+"""The maximum total length of a list of parameter names: a task's sensitive parameters, or its `unique` parameters."""
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
 """The maximum length of a limit's name. A limit on a parameter is named `task(param)`."""
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
@@ -69,7 +69,10 @@ ERROR_TEXT_MAX_LENGTH = 200
 
 
 def misbehavior_event(sender: Incarnation, message: object, error: Exception) -> PeerMisbehaved:
-    """Return the event for a message whose handler raised. It names the message type, the error and its location."""
+    """Return the event that reports an exception in the handler of a peer's message.
+
+    The event names the message type, the exception, and the place in the code where it was raised.
+    """
     trace, location = error.__traceback__, ""
     while trace is not None:
         location = f"{trace.tb_frame.f_code.co_name}:{trace.tb_lineno}"
@@ -79,12 +82,12 @@ def misbehavior_event(sender: Incarnation, message: object, error: Exception) ->
 
 
 def are_valid_numbers(*numbers: int) -> bool:
-    """Return whether every number is between 0 and `NUMBER_MAX`, the range of counts and recent timestamps."""
+    """Return whether every number is between 0 and `NUMBER_MAX`, which is the valid range of counts and timestamps."""
     return min(numbers) >= 0 and max(numbers) <= NUMBER_MAX
 
 
 def _is_timestamp(at_ms: int) -> bool:
-    """Return whether the value is in the range of timestamps, which can be negative after conversion between clocks."""
+    """Return whether `at_ms` is a plausible timestamp. A timestamp from another node's clock can be negative."""
     return -NUMBER_MAX <= at_ms <= NUMBER_MAX
 
 
@@ -162,7 +165,7 @@ def _is_valid_limit(limit: LimitSpec) -> bool:
 
 
 def is_valid_step(step: StepSpec) -> bool:
-    """Return whether the step depends only on earlier steps, and takes inputs only from its dependencies."""
+    """Return whether a workflow step depends only on earlier steps, and uses only the results of those steps."""
     needs = frozenset(step.needs)
     before = range(1, step.number) if step.number else range(1, STEPS_MAX_COUNT + 1)
     return (
@@ -207,7 +210,7 @@ def is_valid_spec(spec: TaskSpec) -> bool:
 
 
 def is_valid_pause(pause: Pause) -> bool:
-    """Return whether the pause has a valid task name, valid timestamps and a filter of bounded size."""
+    """Return whether a pause rule has a valid task name, valid timestamps and an argument filter of bounded size."""
     return (
         _is_name(pause.task)
         and are_valid_numbers(pause.at_ms, pause.until_ms)
@@ -216,7 +219,7 @@ def is_valid_pause(pause: Pause) -> bool:
 
 
 def is_valid_progress(progress: Progress) -> bool:
-    """Return whether the progress has numbers in range and a text of bounded length."""
+    """Return whether a job's progress report has numbers in the valid range and a text that is not too long."""
     return are_valid_numbers(progress.done, progress.total) and len(progress.text) <= PROGRESS_TEXT_MAX_LENGTH
 
 
@@ -224,7 +227,11 @@ def is_valid_progress(progress: Progress) -> bool:
 
 
 def is_valid_entry(entry: Entry) -> bool:
-    """Return whether the entry's values are in range. Only the shard can check that it fits the preceding entries."""
+    """Return whether the values in a log entry are in their valid ranges.
+
+    This does not check that the entry is consistent with earlier entries. The shard checks that when it applies the
+    entry.
+    """
     match entry:
         case Put():
             return is_valid_header(entry.header) and _is_name(entry.header.task)

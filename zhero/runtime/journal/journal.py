@@ -1,23 +1,23 @@
 """The journal: one SQLite database with everything that a node must know after a restart.
 
-The engine emits journal operations in `Persist` effects. One thread writes them, using one connection in WAL mode, and
-reports how far it has got. Everything that is queued goes into one transaction, so an idle node writes at once and a
-busy node shares commits. `tables.py` describes the format. There are two durability levels:
+The engine requests journal writes with `Persist` effects. One thread performs the writes, using one connection in WAL
+mode, and reports which writes are complete. All queued writes go into one transaction, so an idle node writes at once
+and a busy node needs few commits. `tables.py` describes the format. There are two durability levels:
 
-- "process": a write counts once the operating system has it (`synchronous=NORMAL`). It survives any process crash, but
-  a power failure can lose the most recent writes.
-- "power": a write counts once it is synced to disk (`synchronous=FULL`).
+- "process": a write is complete once the operating system has received it (`synchronous=NORMAL`). It survives any
+  process crash, but a power failure can lose the most recent writes.
+- "power": a write is complete once it is synced to disk (`synchronous=FULL`).
 
-A journal of an older version is migrated on opening, in one transaction. Older releases then refuse it, as this one
-refuses newer versions.
+A journal of an older version is migrated in one transaction when it is opened. Every release refuses journals of a
+newer version than its own.
 
 A full disk is a temporary condition: reserved space is released (see `reserve.py`) and the write is retried. Any other
-write or sync error is final, because the contents of the disk are unknown after a failed sync. During opening, both
-kinds of error refuse the journal and leave it unchanged.
+write or sync error is final, because the contents of the disk are unknown after a failed sync. If either kind of error
+occurs during opening, the journal is not opened and stays unchanged.
 
-Damage is detected on opening by SQLite's integrity check, by row checksums and by a scan of the WAL. Damaged files are
-moved to a quarantine directory and the node gets a new identity. Whatever can still be read counts as an outdated
-replica, so any other replica takes precedence.
+Damage is detected during opening by SQLite's integrity check, by row checksums and by a scan of the WAL. Damaged files
+are moved to a quarantine directory, and the node gets a new identity. The data that can still be read is treated as an
+outdated replica, so any other replica takes precedence.
 """
 
 from __future__ import annotations
@@ -49,9 +49,12 @@ FULL_DISK_RETRY_S = 0.25
 FREE_SPACE_CHECK_S = 1.0
 """Time between checks for free space on a full disk while there is nothing to write."""
 GROUP_COMMIT_MAX_COUNT = 1_000
-"""Limit on the `Persist` effects in one transaction."""
+"""Maximum number of the engine's write requests (`Persist` effects) that are committed in one transaction."""
 ROWS_MAX_COUNT = 500
-"""Limit on the rows in one statement. Each SQLite call must reacquire the GIL, which is slow while the loop is busy."""
+"""Maximum number of rows in one SQL statement.
+
+Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
+"""
 WAL_CHECKPOINT_PAGES = 1_000
 """Approximate size of the WAL, in pages, at which it is checkpointed into the database."""
 PAGE_BYTES = 4_096
@@ -68,13 +71,13 @@ _ADVICE = {
 
 
 def estimate_pages(ops: list[Op]) -> int:
-    """Estimate how many pages the statements write: one each, plus the size of their binary values."""
+    """Estimate how many database pages these SQL statements write: one each, plus pages for binary values."""
     size_bytes = sum(len(value) for _, rows in ops for row in rows for value in row if isinstance(value, bytes))
     return len(ops) + size_bytes // PAGE_BYTES
 
 
 def system_boot_id() -> bytes:
-    """Return an id for the current boot of the operating system, or b"" if there is none."""
+    """Return an id that changes whenever the operating system reboots, or b"" if the system provides no such id."""
     try:
         return BOOT_ID.read_bytes().strip()
     except OSError:
@@ -279,7 +282,7 @@ class Journal:
             ) from error
 
     def _quarantine(self, now_ms: int) -> None:
-        """Move the damaged files aside for inspection, and keep their readable contents as outdated replicas."""
+        """Move the damaged journal files to a subdirectory, and treat their readable data as outdated replicas."""
         self._close_unchanged()
         quarantine_dir = self._quarantine_dir(now_ms)
         quarantine_dir.mkdir(mode=0o700)
@@ -300,7 +303,7 @@ class Journal:
         return self.folder / f"damaged-{now_ms}"
 
     def _undo_quarantine(self, quarantine_dir: Path) -> None:
-        """Move any quarantined files back, because the new journal could not be created."""
+        """Move the damaged journal files back to their original place, because a new journal could not be created."""
         if quarantine_dir.exists():
             for name in _FILES:  # remove all new files first: a WAL must never lie beside the wrong database
                 (self.folder / name).unlink(missing_ok=True)
@@ -397,9 +400,10 @@ class Journal:
         return False
 
     def _maintain(self) -> bool:
-        """Checkpoint a long WAL, and report if a full disk has space again, including space for the reserve.
+        """Checkpoint the write-ahead log if it has grown large, and report when a full disk has free space again.
 
-        Return False if writing must stop.
+        The disk counts as having space only once the reserve file has been recreated. Return False if writing must
+        stop.
         """
         try:
             is_wal_short = self._wal_pages < WAL_CHECKPOINT_PAGES or self._checkpoint()
@@ -411,7 +415,7 @@ class Journal:
         return True
 
     def _checkpoint(self) -> bool:
-        """Checkpoint the WAL into the database. Return False if the disk is full; the next commit then retries."""
+        """Copy the write-ahead log into the database. Return False if the disk is full; the next commit tries again."""
         while True:
             try:
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
@@ -453,7 +457,10 @@ class Journal:
         return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
 
     def _release_reserve(self) -> bool:
-        """Report the full disk once, and release the reserved space. Return whether there was any to release."""
+        """Report that the disk is full, unless already reported, and delete the reserve file.
+
+        Return whether it existed.
+        """
         had_reserve = self._reserve.release()
         if not self._is_disk_full:
             self._is_disk_full = True
@@ -461,7 +468,10 @@ class Journal:
         return had_reserve
 
     def _wait_for_space(self) -> bool:
-        """Release the reserve or wait briefly, because the disk is full. Return whether to retry the write."""
+        """Handle a full disk: delete the reserve file, or wait briefly if it is gone.
+
+        Return whether to retry the write.
+        """
         if not self._release_reserve():
             if self._closing.is_set():
                 return False

@@ -19,20 +19,20 @@ from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, sync_directory
 from .tables import VERSION, Tables
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024
-"""Size above which a journal is assumed to contain jobs and is not read."""
+"""Size above which an orphaned journal is not read for inspection. Such a journal is assumed to contain jobs."""
 DELETED_DATABASE_FILE = f"{DATABASE_FILE}.gone"
 """The temporary name of the database while it is being removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalSummary:
-    """A summary of the contents of an orphaned journal.
+    """A summary of the contents of a journal that no running node uses.
 
     Attributes:
-        jobs: The number of jobs, including dead letters, in the shards that its node was the primary of. None if the
-            journal is too large or unreadable, in which case it probably has some.
-        replica_sources: The nodes whose jobs the journal has replicas of.
-        has_retained_state: Whether it has results, job ids or schedules that callers may still ask for.
+        jobs: The number of jobs, including dead letters, in the shards that the journal's node was the primary of. None
+            if the journal is too large or unreadable, in which case it probably contains jobs.
+        replica_sources: The other nodes whose jobs are replicated in the journal.
+        has_retained_state: Whether the journal has results, job ids or schedules that callers may still ask for.
     """
 
     jobs: int | None
@@ -40,7 +40,7 @@ class JournalSummary:
     has_retained_state: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
-        """Return whether the journal may have jobs of its own, or replicas of a node that is not in `alive`."""
+        """Return whether the journal may contain its own node's jobs, or replicas for a node that is not in `alive`."""
         return self.jobs != 0 or not self.replica_sources <= set(alive)
 
 

@@ -1,14 +1,16 @@
-"""Checks the occurrences of periodic tasks across a cluster (P4).
+"""Checks the occurrences (scheduled runs) of periodic tasks across a cluster (P4).
 
-For a task that runs on one member per occurrence, the occurrence numbers increase without gaps, and an occurrence
-starts only after the previous one has ended and the period has passed. There are three exemptions: an operator action
-(stop, start, cancel or a changed definition), a fault, and a second owner, which exists while two nodes have not met.
+For a task that runs on one member per occurrence, the occurrence numbers increase without gaps. An occurrence starts
+only after the previous one has ended and the period has passed. Three things justify an exception: an operator action
+(stop, start, cancel or a changed definition), a fault, and a second owner of the delayed queue, which exists while two
+nodes have not met.
 
 A cron task has one occurrence per cron time, numbered by that time. Its occurrences do not start early and do not
-overlap. Cron times that pass during the previous occurrence are skipped. Of the cron times missed while no node could
-run them, only the latest runs. A healthy cluster misses none, and a death may cause misses only during failover.
+overlap. Cron times that pass during the previous occurrence are skipped. If several cron times pass while no node can
+run the task, only the latest one runs. A healthy cluster misses no cron time, and after a death the cluster may miss
+cron times only during failover.
 
-In the liveness phase, every schedule must start an occurrence within one period plus one run and some slack.
+After all faults are healed, every schedule must start an occurrence within one period plus one run time and a margin.
 """
 
 from __future__ import annotations
@@ -31,16 +33,16 @@ from .job_history import JobHistories, JobHistory
 
 _FAULT_WINDOW_US = 12_000_000
 _SLACK_US = 5_000_000
-"""How late an occurrence may start in a healthy cluster that has no other work."""
+"""How late a periodic job may start in a healthy cluster that has no other work."""
 _ROUNDING_US = 2_000
 _REPORT_MAX_MS = 1_500
-"""The maximum time until the primary learns that an occurrence has ended."""
+"""The maximum time until the primary learns that a periodic job has finished."""
 _START_DELAY_MAX_US = 1_500_000
 """The maximum time from the due time to the start of an occurrence in a healthy cluster."""
 _FAILOVER_MAX_MS = 12_000
-"""The maximum time for which schedules have no owner after a death."""
+"""The maximum time for which no node runs the schedules after the owner of the delayed queue has died."""
 _DUE_ERROR_MAX_US = 500_000
-"""The maximum error when a new owner converts due times to its own clock, caused by heartbeat latency."""
+"""The maximum error, caused by heartbeat latency, when a node takes over due times and converts them to its clock."""
 
 
 @dataclass(slots=True)
@@ -108,9 +110,10 @@ class OccurrenceChecker:
                     self._touch([history.task], step.at_us)
 
     def _record_merges(self, step: TraceStep) -> None:
-        """Record when the owner imports a second schedule for a task. The higher occurrence number wins.
+        """Record when the owner of the delayed queue imports a second schedule for the same task.
 
-        In seed 91270174, such a schedule arrived from a replica 15 s after a restart.
+        The higher occurrence number then applies. In seed 91270174, such a schedule arrived from a replica 15 s after a
+        restart.
         """
         for series in self._series.values() if step.method == "recovered" else ():
             if series.creator == step.node:
@@ -123,7 +126,7 @@ class OccurrenceChecker:
                     self._series[schedule.task].merged_number = schedule.number
 
     def _changed_tasks(self, step: TraceStep) -> Iterable[str]:
-        """Return the tasks whose definitions may have changed in a "define" step.
+        """Return the tasks whose definitions may have changed when a node received new task definitions.
 
         A node that restarts from its journal with identical definitions changes nothing.
         """
@@ -138,10 +141,10 @@ class OccurrenceChecker:
             self._series[task].touched_us = max(self._series[task].touched_us, at_us)
 
     def on_run_start(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> None:
-        """Check the first run of each occurrence against the previous occurrence.
+        """Check the timing and number of a periodic job, when it first starts, against the task's previous job.
 
         Raises:
-            InvariantViolation: The occurrence is early, overlaps, repeats or follows a gap, without an exemption.
+            InvariantViolation: The job is early, overlaps, repeats or follows a gap, and no fault explains this.
         """
         series = self._series.get(history.task)
         if series is None or not history.number or history.parent != NO_JOB:
@@ -170,10 +173,10 @@ class OccurrenceChecker:
         series.number, series.history, series.started_us = history.number, history, at_us
 
     def _may_be_forgotten(self) -> bool:
-        """Return whether a schedule without backups may have been lost with its owner.
+        """Return whether a schedule without backups may have been lost when the owner of the delayed queue exited.
 
-        The next owner then numbers occurrences by a different clock, while slow workers still start the old owner's
-        assignments.
+        The next owner then numbers occurrences by a different clock, while slow workers still start the jobs that the
+        old owner assigned.
         """
         return not self._backups and any(
             process.has_exited and (process.was_killed or process.observed.missed_deadline)
@@ -181,7 +184,7 @@ class OccurrenceChecker:
         )
 
     def on_blackout(self, nodes: list[SimNode], at_us: int) -> None:
-        """Record the due time of each schedule just before a clean blackout."""
+        """Record the due time of each schedule just before all nodes of a healthy cluster are killed at once."""
         self._due_times, self._blackout_at_us = {}, at_us
         for node in nodes:
             delayed = node.engine.shards.delayed
@@ -191,7 +194,7 @@ class OccurrenceChecker:
                         self._due_times[task] = (schedule.number, node.clock.true_us(schedule.due_at_ms))
 
     def check_due_times(self, node: SimNode) -> None:
-        """Check that no due time has moved later when a new owner resumes the schedules after a blackout.
+        """Check that no schedule is due later than it was before all nodes were killed and restarted.
 
         Raises:
             InvariantViolation: An occurrence was postponed.
@@ -294,7 +297,7 @@ class OccurrenceChecker:
         return max(durations_us, default=0) + _SLACK_US
 
     def check_all_continue(self, live_nodes: list[SimNode], since_us: int) -> None:
-        """Check that every schedule exists on one owner and has started a run since `since_us`.
+        """Check that exactly one node has the schedules, and that each schedule has started a job since `since_us`.
 
         Raises:
             InvariantViolation: A schedule is lost, is duplicated, or has stopped by itself.
@@ -313,12 +316,12 @@ class OccurrenceChecker:
             if not able_nodes:
                 continue
             if task not in schedules:
-                raise InvariantViolation("P4: a schedule is lost", task)
+                raise InvariantViolation("P4: the schedule of a periodic task is lost", task)
             can_run = any(node.observed.capacity for node in able_nodes) and self._spec(task).scope == "any"
             if can_run and not schedules[task].stopped and series.last_run_us < since_us:
                 raise InvariantViolation("P4: a periodic task has stopped running in a healthy cluster", task)
 
 
 def _max_interval_ms(spec: TaskSpec) -> int:
-    """Return the maximum time between two occurrences of a task whose runs take no time."""
+    """Return the maximum time between two jobs of a periodic task, assuming that each job finishes instantly."""
     return 2 * period_ms(spec) + spec.jitter_ms if spec.cron else spec.frequency_ms

@@ -1,11 +1,12 @@
-"""The single-node model of periodic tasks (P4).
+"""The single-node model of periodic tasks (P4). An *occurrence* is one scheduled job of such a task.
 
 From the task definitions, the calls and the finished occurrences, the model computes whether and when each task's next
-occurrence may start. It checks every `ScheduleAdvanced` entry against that, and compares all schedules with the
-engine's after each step.
+occurrence may start. It checks every `ScheduleAdvanced` log entry against that time, and compares all schedules with
+the engine's after each step.
 
-This verifies that occurrence numbers increase, that fixed-delay occurrences keep their distance and never overlap, that
-a pause of many periods causes one occurrence, that a stopped task has none, and that no schedule is lost.
+This verifies that occurrence numbers increase, and that no schedule is lost. Fixed-delay occurrences keep their
+distance and never overlap. A stall that lasts many periods causes only one occurrence, and a stopped task has no
+occurrences.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ class ScheduleModel:
         planned = [job for _, job in self.next_occurrences()]
         for job in self._job_model.reply_model.occurrence_waits:
             if job not in planned:
-                raise InvariantViolation("P7: a caller is left waiting for a job that is not live", job)
+                raise InvariantViolation(
+                    "P7: a caller is left waiting for a job that is neither queued nor scheduled", job
+                )
             self._coverage["occurrence awaited"] += 1
         if step.joins_now or (step.method == "define" and step.has_joined):
             self._on_define(step.now_ms)
@@ -171,7 +174,7 @@ class ScheduleModel:
             self._coverage["task stopped while it ran"] += schedule.running != NO_JOB
 
     def _start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> ModelSchedule:
-        """Start or resume a task's schedule. An occurrence that is still running may delay the next one."""
+        """Start or resume a task's schedule. A job of this task that is still running may delay the next job."""
         self._coverage["task started"] += 1
         due_ms = _due_after(now_ms, delay_ms or spec.frequency_ms)
         old = self._schedules.get(spec.name)
@@ -184,7 +187,7 @@ class ScheduleModel:
         return schedule
 
     def _on_skip(self, job: JobId, done: bool, step: TraceStep) -> None:
-        """Handle a cancel call for an id that is either an upcoming occurrence or unknown."""
+        """Handle a cancel call for an id that is either unknown or belongs to the next job of a periodic task."""
         planned = [schedule for schedule in self._waiting() if occurrence_id(schedule.task, schedule.number + 1) == job]
         if bool(planned) is not done:
             raise InvariantViolation(
@@ -240,7 +243,7 @@ class ScheduleModel:
             self._coverage["task stopped by an error"] += 1
 
     def _check_waiters(self) -> None:
-        """Check that the waiters of a cancelled upcoming occurrence were notified."""
+        """Check that callers who waited for the next job of a periodic task were notified when it was cancelled."""
         for job in self._cancelled:
             if self._job_model.state.is_awaited(job):
                 raise InvariantViolation("P7: a caller is left waiting for a cancelled occurrence", job)
@@ -255,7 +258,7 @@ class ScheduleModel:
         self._cancelled.append(occurrence_id(schedule.task, schedule.number + 1))
 
     def _compare(self, step: TraceStep) -> None:
-        """Check that the engine's schedules equal the model's, and that none is overdue after a tick."""
+        """Check that the engine's schedules equal the model's, and that no schedule is overdue after a timer tick."""
         delayed = self._engine.shards.delayed
         schedules = delayed.shard.schedules if delayed is not None else {}
         if schedules.keys() != self._schedules.keys():
@@ -275,11 +278,11 @@ class ScheduleModel:
         for schedule in self._waiting():
             if schedule.due_ms != schedules[schedule.task].due_at_ms:
                 raise InvariantViolation(
-                    f"P4: the due time is {schedules[schedule.task].due_at_ms}, expected {schedule.due_ms}",
+                    f"P4: a schedule is due at {schedules[schedule.task].due_at_ms}, expected {schedule.due_ms}",
                     schedule.task,
                 )
             if schedule.due_ms <= overdue_ms:
-                raise InvariantViolation("P4: an overdue occurrence was not created", schedule.task)
+                raise InvariantViolation("P4: a periodic task is overdue, but its job was not created", schedule.task)
 
 
 def _due_after(now_ms: int, duration_ms: int) -> int:
@@ -288,7 +291,7 @@ def _due_after(now_ms: int, duration_ms: int) -> int:
 
 
 def _next_fixed_rate_time(schedule: ModelSchedule, now_ms: int) -> int:
-    """Return the first time after `now_ms` on the grid of a fixed-rate schedule."""
+    """Return the first time after `now_ms` that is a whole number of periods after the schedule's due time."""
     due_ms = schedule.due_ms
     while due_ms <= now_ms:
         due_ms += schedule.frequency_ms

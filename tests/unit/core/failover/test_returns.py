@@ -190,5 +190,5 @@ def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     assert returned([chunk, last]).pop(ShardId("own", B, 1)) is None
     with pytest.raises(Exception, match="already in this shard"):
         returned([chunk, chunk, last])
-    with pytest.raises(ValueError, match="do not form a valid shard"):
+    with pytest.raises(ValueError, match="a replica with invalid contents"):
         returned([chunk, replace(last, last_index=-1)])

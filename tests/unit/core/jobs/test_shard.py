@@ -355,7 +355,7 @@ def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
-    with pytest.raises(Bug, match="should have been ignored"):
+    with pytest.raises(Bug, match="is obsolete for job"):
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
 

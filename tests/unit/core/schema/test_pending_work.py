@@ -71,5 +71,5 @@ def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
         cluster.peers["a"].put("t", 4)
         cluster.run(50)
 
-    with pytest.raises(Bug, match=r"not flagged|not flushed"):
+    with pytest.raises(Bug, match=r"(acks|assignments)` is not set|not passed to the journal"):
         work()
