@@ -131,7 +131,7 @@ def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> No
     program.user_dir.rmdir()
     (warning,) = program.run_and_kill("ann").splitlines()
     assert "running without a journal" in warning
-    assert ": can't use" in warning
+    assert " error=can't use" in warning
     assert 'data_dir = "none"' in warning
     program.start(1, "ben")
     remind_all(program, "ben")

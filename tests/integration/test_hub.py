@@ -68,7 +68,7 @@ def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> No
 
 
 def test_thread_job_frees_its_slot_while_it_waits(node: zhero.Node) -> None:
-    job = node.enqueue_sync("add_by_another", {"a": 2, "b": 3})
+    job = node.enqueue_sync("add_via_subjob", {"a": 2, "b": 3})
     assert node.result_sync(job.id, TIMEOUT_S) == 5
 
 
