@@ -127,10 +127,10 @@ def test_unknown_or_failing_action_is_a_failed_job(caplog: pytest.LogCaptureFixt
                 raise PermissionError(message)
 
             with pytest.raises(zhero.ParamsInvalid, match="'action' is missing"):
-                await node.enqueue("runAction", {"why": "not today"})
+                await node.enqueue("runAction", {"message": "not today"})
             for params, message in [
-                ({"action": "refuse", "why": "not today"}, "not today"),
-                ({"action": "refuse"}, "'why' is missing"),
+                ({"action": "refuse", "message": "not today"}, "not today"),
+                ({"action": "refuse"}, "'message' is missing"),
                 ({"action": "nothing"}, "no action named 'nothing'"),
             ]:
                 with pytest.raises(zhero.JobFailed, match=message):
