@@ -173,7 +173,7 @@ def test_settings_page_lists_every_setting_with_its_default() -> None:
 
 
 @pytest.mark.parametrize("page", [REQUIREMENTS, THREAT_MODEL], ids=lambda page: page.stem)
-def test_every_table_row_names_existing_tests(page: Path) -> None:
+def test_every_test_named_in_a_documentation_table_exists(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert list(rows_with_tests(text))
     assert find_broken_rows(text) == []
@@ -192,7 +192,7 @@ def test_every_topic_on_the_faults_page_names_its_tests() -> None:
     assert [topic.splitlines()[0] for topic in topics if not named_test_files(topic)] == []
 
 
-def test_every_requirement_and_pitfall_has_one_row() -> None:
+def test_every_requirement_and_pitfall_has_exactly_one_row_in_the_table() -> None:
     listed = [cells[0] for cells in rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))]
     assert [row for row in (*REQUIREMENT_IDS, *PITFALL_IDS) if listed.count(row) != 1] == []
 

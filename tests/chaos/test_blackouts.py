@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])
-def test_killing_all_nodes_loses_no_job_and_repeats_no_finished_one(durability: str) -> None:
+def test_killing_all_nodes_loses_no_job_and_repeats_no_finished_job(durability: str) -> None:
     result = asyncio.run(run_blackouts(2, durability=durability))
     print(result.summary())
     assert not result.violations, result.summary()

@@ -20,11 +20,11 @@ def test_load_is_proportional_to_slots(workers: tuple[int, ...], full: bool) -> 
     assert (found.jobs, found.out_of_bounds) == (distribution.JOBS, 0), found.values
 
 
-def test_single_periodic_task_rotates_between_nodes() -> None:
+def test_nodes_take_turns_running_a_single_periodic_task() -> None:
     assert asyncio.run(distribution.single_periodic_task(FAST)).jobs == distribution.OCCURRENCES_COUNT
 
 
-def test_flood_does_not_delay_other_jobs() -> None:
+def test_flood_of_jobs_does_not_delay_other_jobs() -> None:
     """The limit is one second here, because the machine may be busy. The flood takes longer than that."""
     assert asyncio.run(distribution.flood(1, within_s=1, profile=FAST)).out_of_bounds == 0
 

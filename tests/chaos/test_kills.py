@@ -32,12 +32,12 @@ def test_jobs_of_killed_worker_run_again() -> None:
     assert 0 < result.repeated <= 8
 
 
-def test_delayed_jobs_survive_killed_owner() -> None:
+def test_delayed_jobs_survive_when_the_delayed_queue_owner_is_killed() -> None:
     result = asyncio.run(kills.kill_owners(1, 300, FAST))
     assert result.accepted == 300
 
 
-def test_periodic_task_survives_repeated_owner_kills() -> None:
+def test_periodic_task_continues_when_the_leader_is_killed_repeatedly() -> None:
     result = asyncio.run(kills.kill_owner_every(2, 3, FAST))
     assert len(result.recovery_s) >= 2
 

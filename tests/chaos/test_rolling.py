@@ -13,7 +13,7 @@ STALL_MAX_S = 2.0
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_secret_rotation_causes_no_loss_repeat_or_long_stall() -> None:
+def test_rotating_the_secret_does_not_lose_repeat_or_stall_jobs() -> None:
     result = asyncio.run(rotate_secret(1, nodes=3))
     print(result.summary())
     assert not result.violations, result.summary()

@@ -40,16 +40,20 @@ def violation_kinds(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault
         ("n1 8 10 1", ["early"]),
     ],
 )
-def test_kill_justifies_repeating_only_runs_in_progress(runs: str, kinds: list[str], tmp_path: Path) -> None:
+def test_job_may_repeat_only_if_its_node_was_killed_while_running_it(
+    runs: str, kinds: list[str], tmp_path: Path
+) -> None:
     assert violation_kinds(tmp_path, runs, KILLED) == kinds
 
 
 @pytest.mark.parametrize(("started", "is_justified"), [(10, False), (19, True), (25, True), (35, False)])
-def test_suspension_justifies_repeats_only_while_it_lasts(started: int, is_justified: bool, tmp_path: Path) -> None:
+def test_job_may_repeat_only_if_it_ran_while_its_node_was_suspended(
+    started: int, is_justified: bool, tmp_path: Path
+) -> None:
     stopped = {"n1": [Fault(20.0, 30.0)]}
     runs = f"n1 {started} {started + 0.9} 1, n2 40 41 2"
     assert violation_kinds(tmp_path, runs, stopped) == ([] if is_justified else ["twice"])
 
 
-def test_run_without_an_enqueue_is_a_violation(tmp_path: Path) -> None:
+def test_running_a_job_that_was_never_enqueued_is_a_violation(tmp_path: Path) -> None:
     assert violation_kinds(tmp_path, "n1 10 11 1", {}, enqueued="other") == ["lost", "unknown"]

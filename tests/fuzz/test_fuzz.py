@@ -25,7 +25,7 @@ def test_codecs_raise_only_documented_errors_on_generated_frames() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_false_messages_from_member_crash_no_engine(seed: int) -> None:
+def test_false_messages_from_a_member_do_not_crash_any_engine(seed: int) -> None:
     assert byzantine.run_byzantine_member(seed, ROUNDS) > ROUNDS
 
 

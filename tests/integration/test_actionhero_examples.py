@@ -82,7 +82,7 @@ def run_command(*argv: str) -> str:
     return done.stdout
 
 
-def test_periodic_dict_task_succeeds_by_returning_true(folder: Path) -> None:
+def test_periodic_task_defined_as_a_dict_succeeds_when_it_returns_true(folder: Path) -> None:
     (folder / "any_name.py").write_text(HELLO)
     with running_node(folder) as read_output:
         wait_until(lambda: read_output().count("job succeeded task=sayHello") >= 2, "sayHello did not run twice")

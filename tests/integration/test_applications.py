@@ -94,7 +94,7 @@ def receipt_of(ask: Callable[..., Any], job: str) -> Any:
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_example_needs_few_lines_to_use_zhero(name: str) -> None:
+def test_example_application_needs_only_a_few_lines_of_zhero_code(name: str) -> None:
     files = (EXAMPLES / name).rglob("*.py")
     lines = [line for file in files for line in file.read_text().partition('"""\n\n')[2].splitlines()]
     words = ("zhero", "Zhero(", "node.", "import node", "Node,", "send_receipt.enqueue", "lifespan(")

@@ -189,7 +189,7 @@ def test_local_benchmark_counts_every_run() -> None:
     }
 
 
-def test_cpu_profile_reports_time_by_part() -> None:
+def test_cpu_profile_reports_the_share_of_time_spent_in_each_component() -> None:
     process = bench("cpu_profile", "--seconds", "0.3", "--only", "many")
     assert process.returncode == 0, process.stderr
     _, *lines = process.stdout.splitlines()
@@ -207,7 +207,7 @@ def test_default_output_is_a_text_table() -> None:
     assert "counted: 12 of 12" in process.stdout
 
 
-def test_only_kill_runs_one_part_and_counts_each_kill() -> None:
+def test_kill_benchmark_can_run_alone_and_counts_every_detected_death() -> None:
     process = bench("members", "--quick", "--json", "--repeats", "2", "--only", "kill")
     assert (process.returncode, process.stderr) == (0, "")
     report = json.loads(process.stdout)
@@ -242,7 +242,7 @@ def no_marks() -> Iterator[None]:
     ],
 )
 @pytest.mark.parametrize("in_file", [False, True])
-def test_marks_detect_lost_and_duplicate_runs(
+def test_benchmark_detects_jobs_that_were_lost_or_ran_twice(
     found: list[int], mismatches: list[str], in_file: bool, tmp_path: Path
 ) -> None:
     file = tmp_path / "marks" if in_file else None
@@ -260,7 +260,7 @@ def test_marks_detect_lost_and_duplicate_runs(
     assert report.mismatches == mismatches
 
 
-def test_waiting_for_missing_runs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_times_out_if_some_jobs_never_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "TIMEOUT_S", 0.01)
     jobs.marks.append(0)
     with pytest.raises(BenchmarkError, match="runs: 1 of 2 jobs"):

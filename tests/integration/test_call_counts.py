@@ -60,7 +60,7 @@ def scenarios():
 
 
 @pytest.mark.parametrize("scenario", BASELINE)
-def test_call_counts_stay_within_5_percent_of_the_baseline(scenario, scenarios):
+def test_function_call_counts_stay_within_5_percent_of_the_baseline(scenario, scenarios):
     stages = {stage: calls for stage, calls in scenarios[scenario].items() if calls and stage != "others"}
     assert {"enqueue", "accept", "run"} <= stages.keys()
     for stage, calls in stages.items():
@@ -68,5 +68,5 @@ def test_call_counts_stay_within_5_percent_of_the_baseline(scenario, scenarios):
         assert count <= math.ceil(1.05 * baseline), f"{stage}: {count} calls, baseline {baseline}: {calls}"
 
 
-def test_round_trip_takes_at_most_350_calls_including_asyncio(scenarios):
+def test_job_round_trip_takes_at_most_350_function_calls_including_asyncio(scenarios):
     assert sum(sum(calls.values()) for calls in scenarios["round trip"].values()) <= 350

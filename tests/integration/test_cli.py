@@ -193,7 +193,7 @@ def zhero(capsys: pytest.CaptureFixture[str]) -> Shell:
 # --- client commands ----------------------------------------------------------------------------------------------
 
 
-def test_jobs_are_enqueued_waited_for_and_counted(project: Path, zhero: Shell) -> None:
+def test_commands_enqueue_jobs_and_show_their_results_and_counts(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one", "--workers", "2") as node:
         assert zhero("enqueue", "add", "-p", "a=2", "--wait") == "3\n"
         assert zhero("enqueue", "add", "--json", '{"a": 2, "b": 5}', "--wait") == "7\n"
@@ -214,7 +214,7 @@ def test_jobs_are_enqueued_waited_for_and_counted(project: Path, zhero: Shell) -
         assert node.stop() == 0
 
 
-def test_top_reconnects_after_a_kill_and_exits_on_ctrl_c(project: Path) -> None:
+def test_top_command_reconnects_after_its_node_dies_and_exits_on_ctrl_c(project: Path) -> None:
     seen = project / "seen"
 
     def samples() -> list[Any]:
@@ -236,7 +236,7 @@ def test_top_reconnects_after_a_kill_and_exits_on_ctrl_c(project: Path) -> None:
             assert top_process.wait(PATIENCE_S) == 0
 
 
-def test_top_redraws_and_crops_on_a_terminal(project: Path) -> None:
+def test_top_command_redraws_the_screen_and_fits_it_to_the_terminal(project: Path) -> None:
     master_fd, terminal_fd = pty.openpty()
     try:
         with running(project, "--name", "one"):
@@ -360,7 +360,7 @@ def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
         assert node.stop() == 1
 
 
-def test_killed_node_leaves_no_child_and_blocks_no_restart(project: Path, zhero: Shell) -> None:
+def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path, zhero: Shell) -> None:
     entries = Path(os.environ["ZHERO_RUNTIME_DIR"])
     with running(project) as node:
         zhero("enqueue", "child", "-p", f"folder={project}")
@@ -394,7 +394,7 @@ def is_gone(pid: int) -> bool:
         return True
 
 
-def test_commands_exit_with_3_without_a_node(project: Path, zhero: Shell) -> None:
+def test_commands_exit_with_code_3_when_no_node_is_running(project: Path, zhero: Shell) -> None:
     for command in (["status"], ["jobs", "--json"], ["enqueue", "add"], ["cancel", "0" * 32]):
         assert "no node" in zhero(*command, code=3)
 
@@ -423,7 +423,7 @@ def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero:
     assert "no node" in zhero("status", code=3)
 
 
-def test_simultaneous_signals_count_as_one(project: Path, zhero: Shell) -> None:
+def test_two_simultaneous_stop_signals_count_as_one_signal(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=1")
         until((project / "started").exists, "the job did not start")
@@ -433,7 +433,7 @@ def test_simultaneous_signals_count_as_one(project: Path, zhero: Shell) -> None:
         assert (project / "ended").exists()
 
 
-def test_second_signal_stops_immediately_and_reports_lost_jobs(project: Path, zhero: Shell) -> None:
+def test_second_signal_stops_the_node_immediately_and_reports_lost_jobs(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
         until((project / "started").exists, "the job did not start")
@@ -445,7 +445,7 @@ def test_second_signal_stops_immediately_and_reports_lost_jobs(project: Path, zh
         assert not (project / "ended").exists()
 
 
-def test_second_signal_does_not_wait_for_a_thread(project: Path, zhero: Shell) -> None:
+def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "thread", "-p", f"folder={project}")
         until((project / "started").exists, "the job did not start")
@@ -469,7 +469,7 @@ def ended_by_signals(node: RunningNode) -> bool:
     return node.process.poll() is not None
 
 
-def test_drain_timeout_ends_the_shutdown(project: Path, zhero: Shell) -> None:
+def test_node_exits_when_the_drain_timeout_expires(project: Path, zhero: Shell) -> None:
     with running(project, "--drain-timeout", "0.1") as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
         until((project / "started").exists, "the job did not start")
@@ -489,7 +489,7 @@ def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> N
 
 
 @pytest.mark.parametrize(("reference", "name"), [("app:node", "from-app"), ("app:make", "from-factory")])
-def test_run_starts_a_node_imported_from_the_application(
+def test_run_command_starts_a_node_imported_from_the_application(
     reference: str, name: str, project: Path, zhero: Shell
 ) -> None:
     with running(project, reference) as node:
@@ -515,7 +515,7 @@ def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypat
         assert node.stop() == 0
 
 
-def test_reload_applies_edits_and_survives_a_broken_file(project: Path, zhero: Shell) -> None:
+def test_reload_option_applies_file_edits_and_survives_a_broken_file(project: Path, zhero: Shell) -> None:
     with running(project, "--reload") as node:
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
         (project / "tasks" / "some.py").write_text(TASKS.replace("return a + b", "return a - b"))

@@ -36,7 +36,7 @@ def enqueue(*arguments):
         node.stop()
 
 
-def test_json_strings_are_converted_like_param_options():
+def test_strings_in_the_json_option_are_converted_to_the_annotated_types():
     params = {"price": "1.5", "count": "3", "day": "2026-01-02", "mode": "auto"}
     expected = [repr(value) for value in (Decimal("1.5"), 3, date(2026, 1, 2), "auto")]
     assert json.loads(enqueue("--json", json.dumps(params)).stdout) == expected

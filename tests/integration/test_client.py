@@ -157,7 +157,9 @@ def test_client_finds_the_node_on_this_host(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_client_joins_an_endpoint_without_the_runtime_directory(own_runtime_dir: Path, tmp_path: Path) -> None:
+def test_client_connects_to_a_given_endpoint_without_using_the_runtime_directory(
+    own_runtime_dir: Path, tmp_path: Path
+) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node:
             elsewhere = tmp_path / "elsewhere"
@@ -168,7 +170,7 @@ def test_client_joins_an_endpoint_without_the_runtime_directory(own_runtime_dir:
     run_with_timeout(work())
 
 
-def test_dead_node_is_skipped_and_its_entry_removed(own_runtime_dir: Path) -> None:
+def test_client_skips_a_dead_node_and_removes_its_runtime_directory_entry(own_runtime_dir: Path) -> None:
     async def work() -> None:
         gone = ManualNode()
         gone.open(own_runtime_dir)
@@ -184,7 +186,7 @@ def test_dead_node_is_skipped_and_its_entry_removed(own_runtime_dir: Path) -> No
     run_with_timeout(work())
 
 
-def test_silent_endpoint_uses_only_its_share_of_the_timeout(own_runtime_dir: Path) -> None:
+def test_client_tries_the_next_endpoint_if_the_first_does_not_reply(own_runtime_dir: Path) -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent_server:
             endpoint = f"tcp://127.0.0.1:{silent_server.getsockname()[1]}"
@@ -197,7 +199,7 @@ def test_silent_endpoint_uses_only_its_share_of_the_timeout(own_runtime_dir: Pat
     run_with_timeout(work())
 
 
-def test_no_running_node_raises_not_reached() -> None:
+def test_client_raises_notreached_when_no_node_is_running() -> None:
     async def work() -> None:
         with pytest.raises(NotReached, match=f"no node of cluster {CLUSTER} is running on this host"):
             async with Client(CLUSTER):
@@ -206,7 +208,7 @@ def test_no_running_node_raises_not_reached() -> None:
     run_with_timeout(work())
 
 
-def test_silent_endpoint_raises_not_reached() -> None:
+def test_client_raises_notreached_when_the_endpoint_does_not_reply() -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent_server:
             endpoint = f"tcp://127.0.0.1:{silent_server.getsockname()[1]}"
@@ -217,7 +219,7 @@ def test_silent_endpoint_raises_not_reached() -> None:
     run_with_timeout(work())
 
 
-def test_unresolvable_endpoint_raises_not_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_raises_notreached_when_the_host_name_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
     # No lookup may leave this machine. Python's resolver is patched. ZeroMQ then tries the name with the C library's
     # resolver, which cannot put an empty label into a DNS query and so rejects the name locally.
     name = "no-such-host..invalid"
@@ -248,7 +250,7 @@ def test_node_of_another_cluster_rejects_the_client(own_runtime_dir: Path) -> No
     run_with_timeout(work())
 
 
-def test_unopened_client_raises_not_running() -> None:
+def test_client_raises_notrunning_if_it_is_used_before_it_is_opened() -> None:
     async def work() -> None:
         client = Client(CLUSTER)
         with pytest.raises(NotRunning, match="async with"):
@@ -294,7 +296,7 @@ def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_result_timeout_abandons_the_request_on_the_node(own_runtime_dir: Path) -> None:
+def test_client_withdraws_its_request_when_waiting_for_a_result_times_out(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
@@ -329,7 +331,7 @@ def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_batch_larger_than_a_message_is_rejected_unsent(own_runtime_dir: Path) -> None:
+def test_batch_too_large_for_one_message_is_rejected_before_it_is_sent(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             large = {"a": b"x" * 500_000}
@@ -341,7 +343,7 @@ def test_batch_larger_than_a_message_is_rejected_unsent(own_runtime_dir: Path) -
     run_with_timeout(work())
 
 
-def test_payload_over_the_cluster_limit_is_rejected_unsent(own_runtime_dir: Path) -> None:
+def test_payload_over_the_cluster_limit_is_rejected_before_it_is_sent(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(payload_max_bytes=100)
         async with manual_node(own_runtime_dir, limits=limits) as node, Client(CLUSTER) as client:
@@ -364,7 +366,7 @@ def test_long_job_list_is_reassembled_from_parts(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_refusals_raise_the_matching_errors(own_runtime_dir: Path) -> None:
+def test_client_raises_the_matching_error_when_the_node_refuses_a_call(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             with pytest.raises(TaskNotFound, match="missing"):
@@ -423,7 +425,7 @@ def test_periodic_task_can_be_stopped_and_started(own_runtime_dir: Path) -> None
 # --- lost messages ----------------------------------------------------------------------------------------------------
 
 
-def test_lost_enqueue_is_resent_with_the_same_id(own_runtime_dir: Path) -> None:
+def test_lost_enqueue_request_is_resent_with_the_same_job_id(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.5) as client:
             node.types_to_drop = [ClientRequest]
@@ -435,7 +437,7 @@ def test_lost_enqueue_is_resent_with_the_same_id(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_enqueue_with_a_lost_reply_creates_one_job(own_runtime_dir: Path) -> None:
+def test_only_one_job_is_created_when_the_enqueue_reply_is_lost(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
             node.is_muted = True
@@ -449,7 +451,9 @@ def test_enqueue_with_a_lost_reply_creates_one_job(own_runtime_dir: Path) -> Non
     run_with_timeout(work())
 
 
-def test_enqueue_timeout_includes_accept_timeout(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_extends_the_enqueue_timeout_by_the_accept_timeout(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ZHERO_ACCEPT_TIMEOUT", "60")
 
     async def work() -> None:
@@ -481,7 +485,7 @@ def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pyte
     run_with_timeout(work())
 
 
-def test_missing_reply_raises_not_reached(own_runtime_dir: Path) -> None:
+def test_client_raises_notreached_when_its_node_stops_replying(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
             node.is_muted = True
@@ -491,7 +495,7 @@ def test_missing_reply_raises_not_reached(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_result_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
     monkeypatch.setattr(client_module, "LONG_CALL_RECONNECT_S", 0.5)
 
@@ -507,7 +511,9 @@ def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch
     run_with_timeout(work())
 
 
-def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_keeps_waiting_for_a_result_while_the_node_is_responsive(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.02)
 
     async def work() -> None:
@@ -525,7 +531,7 @@ def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, mon
     run_with_timeout(work())
 
 
-def test_closing_the_client_fails_result_waits(own_runtime_dir: Path) -> None:
+def test_closing_the_client_fails_calls_that_wait_for_a_result(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node:
             async with Client(CLUSTER) as client:
@@ -538,7 +544,9 @@ def test_closing_the_client_fails_result_waits(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_restart_at_the_same_endpoint_is_a_new_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_treats_a_node_restarted_at_the_same_endpoint_as_new(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
 
     async def work() -> None:
@@ -592,7 +600,7 @@ def test_enqueue_fails_when_the_only_node_is_stopping(own_runtime_dir: Path) -> 
     run_with_timeout(work())
 
 
-def test_result_wait_moves_to_the_new_node(own_runtime_dir: Path) -> None:
+def test_client_requests_a_pending_result_again_after_it_switches_nodes(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
             node.set_capacity(1)
@@ -608,7 +616,7 @@ def test_result_wait_moves_to_the_new_node(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
+def test_query_goes_to_another_node_if_the_first_does_not_reply(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=0.4) as (client, node, other):
             node.is_muted = True
@@ -619,7 +627,7 @@ def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) -> None:
+def test_closing_the_client_waits_for_pending_enqueue_calls(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node:
             node.types_to_drop = [ClientRequest]  # the first request is lost and must be resent
@@ -634,7 +642,9 @@ def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) 
 
 
 @pytest.mark.parametrize("error", [None, LookupError])
-def test_enqueue_soon_just_before_closing_is_accepted(own_runtime_dir: Path, error: type[Exception] | None) -> None:
+def test_job_submitted_just_before_the_client_closes_is_still_accepted(
+    own_runtime_dir: Path, error: type[Exception] | None
+) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node:
             with contextlib.suppress(LookupError):
@@ -648,7 +658,7 @@ def test_enqueue_soon_just_before_closing_is_accepted(own_runtime_dir: Path, err
     run_with_timeout(work())
 
 
-def test_only_calls_that_are_safe_to_repeat_move_when_the_node_exits(own_runtime_dir: Path) -> None:
+def test_only_idempotent_calls_are_resent_to_another_node_when_one_exits(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             node.is_muted = True
@@ -664,7 +674,9 @@ def test_only_calls_that_are_safe_to_repeat_move_when_the_node_exits(own_runtime
 
 
 @pytest.mark.parametrize("is_draining", [False, True])
-def test_enqueues_wait_in_order_for_the_next_node(own_runtime_dir: Path, is_draining: bool) -> None:
+def test_enqueue_calls_keep_their_order_while_the_client_waits_for_a_node(
+    own_runtime_dir: Path, is_draining: bool
+) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=TIMEOUT_S) as client:
             node.set_capacity(1)
@@ -689,7 +701,7 @@ def test_enqueues_wait_in_order_for_the_next_node(own_runtime_dir: Path, is_drai
     run_with_timeout(work())
 
 
-def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> None:
+def test_client_can_be_closed_while_it_searches_for_a_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             job = await client.enqueue("add")
@@ -707,7 +719,7 @@ def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> No
 # --- many callers -------------------------------------------------------------------------------------------------
 
 
-def test_concurrent_enqueues_form_one_batch_that_resends_safely(own_runtime_dir: Path) -> None:
+def test_concurrent_enqueue_calls_are_batched_and_resent_without_duplicates(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
             node.is_muted = True
@@ -724,7 +736,7 @@ def test_concurrent_enqueues_form_one_batch_that_resends_safely(own_runtime_dir:
     run_with_timeout(work())
 
 
-def test_no_call_overtakes_a_batch(own_runtime_dir: Path) -> None:
+def test_later_calls_are_never_sent_before_an_earlier_batch(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job_options: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
@@ -752,7 +764,7 @@ def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) 
     run_with_timeout(work())
 
 
-def test_closing_waits_for_a_partly_refused_batch(own_runtime_dir: Path) -> None:
+def test_closing_the_client_waits_until_a_partly_refused_batch_is_resolved(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
             async with Client(CLUSTER) as client:
@@ -764,7 +776,7 @@ def test_closing_waits_for_a_partly_refused_batch(own_runtime_dir: Path) -> None
     run_with_timeout(work())
 
 
-def test_enqueue_soon_calls_share_frames_in_order(own_runtime_dir: Path) -> None:
+def test_calls_to_enqueue_soon_are_sent_in_order_in_few_frames(own_runtime_dir: Path) -> None:
     async def work() -> None:
         calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
         async with manual_node(own_runtime_dir) as node:

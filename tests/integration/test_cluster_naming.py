@@ -115,7 +115,7 @@ def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
             until(lambda: shop.members() == 2, "the new node has joined the same cluster")
 
 
-def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path: Path) -> None:
+def test_new_nodes_find_and_join_nodes_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
     before = released_zhero(tmp_path / "released", "0.1.0")
     shop.release("1")
     with ExitStack() as nodes:
@@ -132,7 +132,7 @@ def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path
         until(shop.reminded.exists, "the job that the old node had accepted")
 
 
-def test_journal_of_released_zhero_is_found_and_adopted(shop: Deployment, tmp_path: Path) -> None:
+def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
     before = released_zhero(tmp_path / "released", "0.1.0")
     old_release = shop.release("1")
     with shop.node(**before) as old:
@@ -146,7 +146,7 @@ def test_journal_of_released_zhero_is_found_and_adopted(shop: Deployment, tmp_pa
     assert not list(old_release.glob(".zhero/*/0"))  # a deploy tool may remove it now
 
 
-def test_service_and_login_shell_form_one_cluster(
+def test_nodes_started_by_a_service_and_a_shell_form_one_cluster(
     shop: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A service has no XDG_RUNTIME_DIR, and a shell has one until its user logs out."""

@@ -141,7 +141,9 @@ def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> No
 @pytest.mark.parametrize(
     "environment", [{"ZHERO_DATA_DIR": "none"}, {"ZHERO_DURABILITY": "memory"}, {"PYTEST_VERSION": "8"}], ids=str
 )
-def test_no_journal_when_disabled_or_under_pytest(program: Program, environment: dict[str, str]) -> None:
+def test_no_journal_is_written_when_it_is_disabled_or_under_pytest(
+    program: Program, environment: dict[str, str]
+) -> None:
     assert program.run_and_kill("ann", **environment) == ""
     assert program.journals() == []
     assert not list(program.root.rglob(".zhero"))

@@ -92,7 +92,7 @@ async def wait_until_second_node_listens() -> None:
                 await asyncio.sleep(0.05)
 
 
-def test_unreplicated_job_raises_not_accepted_but_may_still_run(tmp_path: Path) -> None:
+def test_job_may_still_run_after_replication_times_out_with_notaccepted(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", accept_timeout=2, **COMMON)
         async with node, second_node(tmp_path, "lan") as process:
@@ -152,7 +152,7 @@ def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_new_owner_gets_an_event_when_old_owner_dies(tmp_path: Path) -> None:
+def test_node_emits_an_event_when_it_replaces_the_dead_leader(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="fast", **COMMON)
         async with second_node(tmp_path) as process:

@@ -245,7 +245,7 @@ def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
         until(lambda: all(map(is_gone, descendants)), "a child process is still running")
 
 
-def test_ctrl_c_interrupts_the_plain_loop(tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_the_demo_while_it_computes_the_reference_results(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
         until(
             lambda: running.has_printed("analyzing in a plain loop") or running.process.poll() is not None,
@@ -265,7 +265,7 @@ def test_invalid_arguments_are_rejected_before_any_output(tmp_path: Path, capsys
         assert capsys.readouterr().out == ""
 
 
-def test_demo_fails_if_the_plain_loop_disagrees(
+def test_demo_fails_if_its_results_differ_from_the_reference_results(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def count_one_extra_line(root: Path, paths: list[str], done: Callable[[], object]) -> object:

@@ -252,7 +252,7 @@ tried(asyncio.run, view())
     assert kinds[4:] == ["ImproperlyConfigured", "ImproperlyConfigured", "NotRunning"]
 
 
-def test_task_enqueued_receiver_can_use_the_database(project: Path) -> None:
+def test_receiver_of_the_task_enqueued_signal_can_use_the_database(project: Path) -> None:
     output = run(
         project,
         """
@@ -270,7 +270,7 @@ print(tasks.add.enqueue(1).id, 7)
     assert from_signal == enqueued
 
 
-def test_enqueue_waits_for_commit_and_is_dropped_on_rollback(project: Path) -> None:
+def test_job_is_enqueued_on_commit_and_dropped_on_rollback(project: Path) -> None:
     output = run(
         project,
         """
@@ -325,7 +325,7 @@ def test_management_command_acts_as_a_client(project: Path) -> None:
         assert "got 5" in result.stdout, result.stderr
 
 
-def test_staff_can_view_the_dashboard_and_superusers_can_act(project: Path) -> None:
+def test_staff_can_view_the_dashboard_but_only_superusers_can_run_actions(project: Path) -> None:
     anonymous, staff, superuser = run(project, DASHBOARD).splitlines()
     assert anonymous.startswith("302 text/html 302")
     assert staff.startswith("200 text/html 403")

@@ -26,7 +26,7 @@ hub = zhero.django.get_hub()
 """
 
 
-def test_options_refer_to_arguments(project):
+def test_task_options_can_refer_to_the_arguments_of_a_django_task(project):
     program = """
 @task(unique="customer", sensitive=["card"])
 def charge(customer: Annotated[int, zhero.Limit(running=1)], card):
@@ -43,7 +43,7 @@ assert hub.job_sync(first.id).params == {"customer": 7, "card": "(hidden)"}
     run(project, PRELUDE + program)
 
 
-def test_results_and_signals_report_values_and_errors(project):
+def test_task_results_and_signals_include_return_values_and_errors(project):
     program = """
 seen = {}
 def record(task_result, **_):
@@ -96,7 +96,7 @@ with pytest.raises(zhero.JobCancelled):
     run(project, PRELUDE + program)
 
 
-def test_refused_enqueue_after_commit_does_not_skip_other_hooks(project):
+def test_other_commit_hooks_still_run_when_an_enqueue_call_is_refused(project):
     program = """
 from django.db import transaction
 @task(unique=zhero.Unique(then="raise"), backend="after")
@@ -121,7 +121,7 @@ else:
     run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
 
 
-def test_deferred_duplicate_id_resolves_to_the_earlier_job(project):
+def test_id_of_a_duplicate_enqueued_on_commit_refers_to_the_original_job(project):
     program = """
 from django.db import transaction
 @task(unique="order", backend="after")

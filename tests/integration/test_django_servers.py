@@ -52,7 +52,7 @@ SERVERS = [
 
 
 @pytest.mark.parametrize("command", SERVERS, ids=lambda command: command.replace("127.0.0.1:{port} ", ""))
-def test_workers_run_tasks_without_a_request(project, command):
+def test_web_workers_run_tasks_before_they_receive_any_request(project, command):
     for name, text in FILES.items():
         (project / name).write_text(text)
     with (project / "settings.py").open("a") as file:

@@ -109,7 +109,7 @@ def stop_during(project, name, argument, checks):
 
 
 @pytest.mark.parametrize("how", ["raises", "returns", "ignores"])
-def test_async_task_is_interrupted_before_it_starts_elsewhere(project, how):
+def test_async_task_is_interrupted_before_another_node_runs_it_again(project, how):
     events = stop_during(project, "ordered", how, "assert result.return_value == os.getpid()")
     assert events == ["start", "cleanup", "start", "SUCCESSFUL"]
 
@@ -120,7 +120,7 @@ def test_task_that_is_blocked_in_sync_code_is_requeued(project):
 
 
 @pytest.mark.parametrize("name", ["once", "once_plain"])
-def test_lost_task_has_a_failed_result(project, name):
+def test_result_of_a_lost_task_has_the_failed_status(project, name):
     checks = """
 import pytest
 from zhero.django.contract import InvalidTask

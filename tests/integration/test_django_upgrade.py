@@ -41,7 +41,7 @@ def output(project, env, program):
     return done.stdout.strip()
 
 
-def test_job_from_an_old_journal_runs(project, old_environment):
+def test_job_journaled_by_an_earlier_release_runs_after_the_upgrade(project, old_environment):
     job = output(
         project,
         {**old_environment, **JOURNAL, "ZHERO_WORKERS": "0"},
@@ -55,7 +55,7 @@ def test_job_from_an_old_journal_runs(project, old_environment):
 
 
 @pytest.mark.parametrize("new_workers", ["8", "0"])
-def test_new_jobs_succeed_beside_an_old_node(project, old_environment, new_workers):
+def test_new_jobs_succeed_in_a_cluster_that_has_an_old_node(project, old_environment, new_workers):
     command = [sys.executable, "-c", NODE + "open('up', 'w').close()\ntime.sleep(120)"]
     old = subprocess.Popen(command, cwd=project, env=old_environment)
     try:

@@ -91,7 +91,7 @@ def until(capsys: Capture, check: str, text: str, *options: str) -> tuple[int, d
         time.sleep(0.05)
 
 
-def test_nodes_are_found_through_entries_and_seeds(capsys: Capture) -> None:
+def test_doctor_finds_nodes_through_the_runtime_directory_and_seeds(capsys: Capture) -> None:
     with child("one"), child("two"):
         seed = entry_of("one").endpoint
         code, findings = until(capsys, "cluster", "2 members", "--join", seed)
@@ -119,7 +119,7 @@ def test_member_is_discovered_through_another_node(
         assert findings["cluster"]["found"].startswith("2 members")
 
 
-def test_suspended_node_is_a_problem_until_it_continues(capsys: Capture) -> None:
+def test_doctor_reports_a_suspended_node_as_a_problem_until_it_resumes(capsys: Capture) -> None:
     with child("one"), child("two") as stopped:
         entry_of("two")
         until(capsys, "cluster", "2 members")
@@ -135,7 +135,7 @@ def test_suspended_node_is_a_problem_until_it_continues(capsys: Capture) -> None
         assert findings["node two"]["level"] == "ok"
 
 
-def test_entry_of_a_killed_node_is_reported_and_removed(capsys: Capture) -> None:
+def test_doctor_reports_and_removes_the_runtime_entry_of_a_killed_node(capsys: Capture) -> None:
     with child("one") as killed:
         entry_of("one")
         killed.kill()
@@ -150,7 +150,7 @@ def test_entry_of_a_killed_node_is_reported_and_removed(capsys: Capture) -> None
 
 
 @pytest.mark.parametrize(("off_ms", "where"), [(30_000, "ahead"), (-30_000, "behind")])
-def test_clock_skew_is_a_warning_with_advice(off_ms: int, where: str, capsys: Capture) -> None:
+def test_doctor_warns_about_clock_skew_and_suggests_ntp(off_ms: int, where: str, capsys: Capture) -> None:
     with child("one"), child("two", clock_off_ms=off_ms):
         until(capsys, "cluster", "2 members")
         code, findings = until(capsys, "node two", where)
@@ -160,7 +160,7 @@ def test_clock_skew_is_a_warning_with_advice(off_ms: int, where: str, capsys: Ca
         assert findings["node one"]["level"] == "ok"
 
 
-def test_seed_in_another_cluster_is_a_problem(capsys: Capture) -> None:
+def test_doctor_reports_a_seed_of_another_cluster_as_a_problem(capsys: Capture) -> None:
     with child("outsider", cluster="another"):
         seed = entry_of("outsider", "another").endpoint
         code, findings = doctor(capsys, "--join", seed)
@@ -169,7 +169,9 @@ def test_seed_in_another_cluster_is_a_problem(capsys: Capture) -> None:
         assert CLUSTER in findings[f"seed {seed}"]["advice"]
 
 
-def test_bind_address_used_by_a_member_is_ok(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_doctor_accepts_a_bind_address_that_a_member_already_uses(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     with child("one"):
         monkeypatch.setenv("ZHERO_BIND", entry_of("one").endpoint)
         code, findings = until(capsys, "cluster", "one member")
@@ -177,7 +179,7 @@ def test_bind_address_used_by_a_member_is_ok(monkeypatch: pytest.MonkeyPatch, ca
         assert findings["bind"]["found"].endswith("node one of this cluster")
 
 
-def test_handshake_reports_the_node_clock() -> None:
+def test_handshake_includes_the_current_time_of_the_node() -> None:
     async def ahead_ms() -> int:
         async with zhero.Node([], name="one"), zhero.Client() as client:
             return client.welcome.now_ms - time.time_ns() // 1_000_000
@@ -185,7 +187,7 @@ def test_handshake_reports_the_node_clock() -> None:
     assert abs(asyncio.run(ahead_ms())) < PATIENCE_S * 1000
 
 
-def test_nodes_with_different_member_lists_are_a_problem(
+def test_doctor_reports_differing_member_lists_as_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     """The two nodes share a cluster and a host, but each has its own runtime directory."""

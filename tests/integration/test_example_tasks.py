@@ -79,7 +79,7 @@ def test_folder_loads_the_expected_tasks_without_warnings(caplog: pytest.LogCapt
     assert caplog.records == []
 
 
-def test_default_arguments_leave_the_working_directory_unchanged(
+def test_example_tasks_with_default_arguments_do_not_change_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

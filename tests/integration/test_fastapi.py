@@ -116,7 +116,7 @@ def ask(tmp_path: Path) -> Iterator[Callable[..., Any]]:
         yield ask
 
 
-def test_background_task_survives_a_killed_worker(ask: Callable[..., Any], tmp_path: Path) -> None:
+def test_background_task_runs_again_after_its_worker_is_killed(ask: Callable[..., Any], tmp_path: Path) -> None:
     def notes() -> list[str]:
         return (tmp_path / "notes").read_text().splitlines() if (tmp_path / "notes").exists() else []
 
@@ -153,7 +153,7 @@ def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> N
     assert ask(f"jobs/{long['id']}?key=1", method="DELETE")["cancelled"]
 
 
-def test_mounted_application_has_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
+def test_mounted_sub_application_can_use_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
     until(lambda: ask("v2/members") == 3)
     until(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
 

@@ -92,34 +92,34 @@ def client():
         ("large", 500, 0),
     ],
 )
-def test_job_exists_only_after_success(client, how, status, count):
+def test_job_is_enqueued_only_if_the_request_succeeds(client, how, status, count):
     assert client.post(f"/v2/{how}").status_code == status
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
 
 
-def test_full_queue_answers_503(client):
+def test_route_returns_503_when_the_queue_is_full(client):
     assert [client.post("/v2/plain").status_code for _ in range(3)] == [200, 200, 503]
 
 
-def test_stopped_node_answers_503(client):
+def test_route_returns_503_when_the_node_has_stopped(client):
     client.portal.call(client.app.state.zhero.aclose)
     assert client.post("/v2/plain").status_code == 503
 
 
-def test_mounted_websocket_route_has_the_node(client):
+def test_websocket_route_of_a_mounted_application_can_use_the_node(client):
     client.post("/v2/plain")
     with client.websocket_connect("/v2/socket") as socket:
         assert {"value": "plain"} in socket.receive_json()
 
 
 @pytest.mark.parametrize(("how", "count"), [("plain", 1), ("response", 1), ("raise", 0)])
-def test_jobs_survive_a_version_without_the_exit_stack(client, monkeypatch, how, count):
+def test_jobs_are_enqueued_even_if_fastapi_provides_no_exit_stack(client, monkeypatch, how, count):
     monkeypatch.setattr("zhero.fastapi._ROUTE_EXIT_STACK", "missing")
     client.post(f"/v2/{how}")
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
 
 
-def test_wrapper_that_workers_would_skip_is_rejected(client):
+def test_wrapped_task_is_rejected_because_workers_would_skip_the_wrapper(client):
     assert "different object" in client.post("/v2/function/wrapped").json()
     assert client.post("/v2/function/decorated").json() == "accepted"
 

@@ -50,6 +50,6 @@ def test_concurrent_first_requests_all_find_a_started_node() -> None:
         extension.node.stop()
 
 
-def test_missing_init_app_raises_a_helpful_error() -> None:
+def test_using_the_node_before_init_app_raises_a_helpful_error() -> None:
     with pytest.raises(zhero.NotRunning, match="init_app"):
         _ = Zhero(tasks=[shop]).node

@@ -116,14 +116,14 @@ async def test_list_of_steps_becomes_a_list_of_results() -> None:
         assert await result_of(flow) == "A B C A-B-C"
 
 
-async def test_step_arguments_and_results_follow_annotations() -> None:
+async def test_step_arguments_and_results_are_converted_to_their_annotated_types() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("words")
         flow.map(shout, [flow.add(read, "a"), flow.add(shout, Word("b"))])
         assert await result_of(flow) == [Word("A"), Word("B")]
 
 
-async def test_map_over_an_empty_list_runs_no_job() -> None:
+async def test_mapping_over_an_empty_list_runs_no_job() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("nothing")
         flow.add(join, flow.map(upper, flow.map(upper, flow.add(split, ""))))
@@ -131,7 +131,7 @@ async def test_map_over_an_empty_list_runs_no_job() -> None:
         assert RUNS == []
 
 
-async def test_then_orders_steps_without_passing_a_result() -> None:
+async def test_then_method_orders_steps_without_passing_a_result() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("in order")
         last, first = flow.add(upper, "last"), flow.add(upper, "first")
@@ -249,7 +249,7 @@ async def test_step_can_override_retries() -> None:
         assert RUNS == ["a"] * 3
 
 
-async def test_unusable_result_fails_the_flow_with_a_reason() -> None:
+async def test_flow_fails_with_a_reason_if_a_step_result_cannot_be_used() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("no list")
         flow.map(upper, flow.add(upper, "a"))
@@ -313,7 +313,7 @@ async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
         assert RUNS == []
 
 
-async def test_same_id_twice_creates_one_flow() -> None:
+async def test_enqueuing_the_same_flow_id_twice_creates_one_flow() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("once", id="once-17")
         flow.add(upper, "a")
@@ -382,7 +382,7 @@ def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
             process.communicate()
 
 
-def test_flows_finish_after_the_owner_is_killed(tmp_path: Path) -> None:
+def test_flows_finish_after_the_delayed_queue_owner_is_killed(tmp_path: Path) -> None:
     counts = [0, 1, 30, 100, 100, 100]
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:
         jobs: list[zhero.Job[int]] = []

@@ -258,7 +258,7 @@ def open_idle_connection(address: tuple[str, int], connections: list[socket.sock
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
-def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: LimitedNode) -> None:
+def test_node_stops_accepting_connections_while_it_is_at_the_descriptor_limit(crowded: LimitedNode) -> None:
     """Existing members keep working while the listener is paused."""
     address = parse_endpoint(crowded.endpoint)
     assert address is not None

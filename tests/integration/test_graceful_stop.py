@@ -18,7 +18,7 @@ async def until_draining(node):
 
 
 @pytest.mark.parametrize("journal", ["none", "configured"])
-async def test_job_on_the_last_node_can_use_every_feature(journal, tmp_path):
+async def test_job_can_use_every_feature_while_the_last_node_shuts_down(journal, tmp_path):
     started, results = asyncio.Event(), []
 
     @zhero.task(max_running=1)
@@ -74,7 +74,7 @@ async def test_interrupted_job_resumes_after_any_number_of_restarts(on_cancel, t
         assert await last.result(job.id, 20) == 5
 
 
-async def test_old_node_accepts_a_new_clients_argument_while_a_new_node_runs():
+async def test_old_node_accepts_an_argument_that_only_a_newer_member_supports():
     @zhero.task(name="send")
     async def old_send(to: str) -> str:
         return "old"
@@ -94,7 +94,7 @@ async def test_old_node_accepts_a_new_clients_argument_while_a_new_node_runs():
 
 
 @pytest.mark.slow
-async def test_draining_node_starts_no_job_that_the_deadline_would_cut_short(tmp_path):
+async def test_draining_node_starts_no_job_that_cannot_finish_before_the_deadline(tmp_path):
     starts, later, started = [], [], asyncio.Event()
 
     @zhero.task(delivery="at_most_once")

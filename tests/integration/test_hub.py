@@ -88,7 +88,7 @@ def test_client_can_be_used_from_any_event_loop(node: zhero.Node) -> None:
         assert asyncio.run(client.result(job.id, TIMEOUT_S)) == 7
 
 
-def test_sync_client_without_a_node_raises_not_reached() -> None:
+def test_sync_client_raises_notreached_when_no_node_is_running() -> None:
     with pytest.raises(zhero.NotReached, match="no node of cluster hub is running on this host"), zhero.Client("hub"):
         pass
 
@@ -114,9 +114,7 @@ def id_hub(hub: zhero.Node | zhero.Client, node: zhero.Node) -> zhero.Node | zhe
 
 @pytest.mark.parametrize("job_id", ["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200])
 @pytest.mark.parametrize("task", ["who_am_i", "who_am_i_there"])
-def test_caller_chosen_id_identifies_the_job_everywhere(
-    job_id: str, task: str, id_hub: zhero.Node | zhero.Client
-) -> None:
+def test_custom_id_identifies_the_job_in_every_call(job_id: str, task: str, id_hub: zhero.Node | zhero.Client) -> None:
     job = id_hub.enqueue_sync(task, id=job_id)
     assert (job.id, job.existed) == (job_id, False)
     assert job.result_sync(TIMEOUT_S) == id_hub.result_sync(job_id, TIMEOUT_S) == job_id
@@ -126,7 +124,7 @@ def test_caller_chosen_id_identifies_the_job_everywhere(
         id_hub.job_sync(job_id)  # the job has finished
 
 
-def test_job_operations_accept_a_caller_chosen_id(
+def test_job_operations_accept_a_custom_id(
     id_hub: zhero.Node | zhero.Client,
 ) -> None:
     id_hub.enqueue_sync("add", {"a": 1, "b": 2}, id="later", run_in=600)
@@ -147,7 +145,7 @@ def test_job_operations_accept_a_caller_chosen_id(
         id_hub.cancel_sync("missing")
 
 
-def test_id_shared_by_two_tasks_requires_the_generated_id(id_hub: zhero.Node | zhero.Client) -> None:
+def test_generated_id_is_required_when_two_tasks_share_a_custom_id(id_hub: zhero.Node | zhero.Client) -> None:
     for task in ("add", "fail"):
         id_hub.enqueue_sync(task, {"a": 1, "b": 2} if task == "add" else {"why": ""}, id="twin", run_in=600)
     with pytest.raises(zhero.ParamsInvalid, match=r"use one of these generated ids instead: [0-9a-f]{32} \(") as caught:
@@ -159,7 +157,7 @@ def test_id_shared_by_two_tasks_requires_the_generated_id(id_hub: zhero.Node | z
     assert not id_hub.all_jobs_sync()
 
 
-def test_enqueue_soon_sets_existed_on_acceptance(node: zhero.Node) -> None:
+def test_enqueue_soon_sets_the_existed_flag_once_the_job_is_accepted(node: zhero.Node) -> None:
     for existed in (False, True):
         job = add.options(id="sum").on(node).enqueue_soon(1, 2)
         job.wait_accepted(TIMEOUT_S)

@@ -309,7 +309,7 @@ def test_last_node_without_journal_reports_lost_jobs(workspace: Workspace) -> No
     asyncio.run(scenario())
 
 
-def test_full_shutdown_without_journal_runs_or_counts_every_job(
+def test_without_a_journal_every_job_finishes_or_is_reported_lost_at_shutdown(
     workspace: Workspace,
 ) -> None:
     async def scenario() -> None:

@@ -93,7 +93,7 @@ def test_invalid_stop_timeout_leaves_the_node_running(limit: Any) -> None:
     asyncio.run(main())
 
 
-def test_threaded_node_can_be_closed_from_another_loop() -> None:
+def test_node_in_a_thread_can_be_closed_from_another_event_loop() -> None:
     counter = CountingTask()
     with started(counter.task, workers=2) as node:
         for _ in range(20):
@@ -102,7 +102,7 @@ def test_threaded_node_can_be_closed_from_another_loop() -> None:
     assert counter.completed == 20
 
 
-def test_cancelling_the_wait_for_a_stop_loses_no_job() -> None:
+def test_cancelling_a_call_to_aclose_loses_no_job() -> None:
     counter = CountingTask(0.1)
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_cancelling_the_wait_for_a_stop_loses_no_job() -> None:
     assert counter.completed == 5
 
 
-def test_stop_cancelled_with_its_loop_logs_lost_jobs(caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_jobs_are_logged_if_the_event_loop_ends_during_shutdown(caplog: pytest.LogCaptureFixture) -> None:
     counter = CountingTask(600)
 
     async def main() -> None:
@@ -151,7 +151,7 @@ def test_unclosed_node_stops_with_its_loop_and_logs_lost_jobs(
     assert descriptors() <= before + 2
 
 
-def test_concurrent_stops_all_get_the_same_result() -> None:
+def test_concurrent_stop_calls_all_return_the_same_result() -> None:
     counter = CountingTask(600)
     for _ in range(5):
         with started(counter.task, workers=1) as node, ThreadPoolExecutor(8) as pool:
@@ -163,7 +163,7 @@ def test_concurrent_stops_all_get_the_same_result() -> None:
         assert node.stop() == 3
 
 
-def test_second_stop_shortens_the_drain() -> None:
+def test_second_stop_call_can_shorten_the_drain_timeout() -> None:
     counter = CountingTask(600)
     with started(counter.task, workers=1) as node, ThreadPoolExecutor(1) as pool:
         counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
@@ -210,7 +210,7 @@ def test_job_can_stop_its_own_node(kind: str) -> None:
     assert ended == [(0, 0)]
 
 
-def test_stop_on_the_node_loop_does_not_block() -> None:
+def test_calling_stop_on_the_nodes_own_event_loop_does_not_block() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             assert node.stop() == 0
@@ -222,7 +222,7 @@ def test_stop_on_the_node_loop_does_not_block() -> None:
 # --- start --------------------------------------------------------------------------------------------------------
 
 
-def test_concurrent_starts_start_the_node_once() -> None:
+def test_concurrent_start_calls_start_the_node_only_once() -> None:
     for _ in range(5):
         node = zhero.Node([add])
         with ThreadPoolExecutor(8) as pool:
@@ -239,7 +239,7 @@ def test_concurrent_starts_start_the_node_once() -> None:
             node.start()
 
 
-def test_node_can_be_entered_only_once() -> None:
+def test_node_can_be_used_as_a_context_manager_only_once() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             with pytest.raises(zhero.NotRunning, match="is already running"):
@@ -270,7 +270,9 @@ def opens_a_journal() -> bool:
     return any(item.name == "zhero-journal" for item in threading.enumerate())
 
 
-def test_stop_during_startup_takes_effect_afterwards(slow_journal: threading.Event, tmp_path: Path) -> None:
+def test_stop_call_during_startup_takes_effect_once_the_node_has_started(
+    slow_journal: threading.Event, tmp_path: Path
+) -> None:
     node = zhero.Node([add], data_dir=tmp_path / "data")
     with ThreadPoolExecutor(2) as pool:
         starting = pool.submit(node.start)
@@ -285,7 +287,7 @@ def test_stop_during_startup_takes_effect_afterwards(slow_journal: threading.Eve
         add.on(node).enqueue_soon(1).wait_accepted(TIMEOUT_S)
 
 
-def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp_path: Path) -> None:
+def test_cancelling_the_startup_releases_the_journal(slow_journal: threading.Event, tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([add], data_dir=tmp_path / "data")
         starting = asyncio.ensure_future(node.__aenter__())
@@ -305,7 +307,7 @@ def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp
 
 
 @pytest.mark.parametrize("broken", [(HeartbeatThread, "start"), (Directory, "announce")])
-def test_failed_start_cleans_up_and_can_be_retried(
+def test_failed_startup_releases_its_resources_and_can_be_retried(
     broken: tuple[type, str], monkeypatch: pytest.MonkeyPatch, own_runtime_dir: Path, tmp_path: Path
 ) -> None:
     def fail(*_: object) -> None:
@@ -346,7 +348,7 @@ def test_start_fails_cleanly_if_no_thread_can_be_started(monkeypatch: pytest.Mon
     node.stop()
 
 
-def test_data_dir_that_looks_like_a_slot_root_is_used_directly(tmp_path: Path) -> None:
+def test_explicit_data_dir_is_used_directly_even_if_it_resembles_the_default(tmp_path: Path) -> None:
     folder = tmp_path / ".zhero" / "shop"
     with started(add, cluster="shop", data_dir=folder):
         assert (folder / "journal.sqlite").exists()
@@ -390,7 +392,7 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
 
 
-def test_stop_runs_an_idle_loop_to_drain_the_node() -> None:
+def test_stop_method_runs_an_idle_event_loop_until_the_jobs_finish() -> None:
     counter = CountingTask()
     loop = asyncio.new_event_loop()
     try:

@@ -22,7 +22,7 @@ async def double(x: int) -> int:
 
 
 @pytest.mark.parametrize("through_client", [False, True])
-async def test_lookups_wait_for_the_journals_of_other_slots(tmp_path, monkeypatch, through_client):
+async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp_path, monkeypatch, through_client):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
     options = {"data_dir": "auto", "durability": "process"}

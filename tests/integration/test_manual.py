@@ -92,7 +92,7 @@ def expected_lines(program: str) -> list[str]:
     return re.findall(r"#.*-> (.*)$", program, re.MULTILINE)
 
 
-def test_programs_declare_output_and_files_are_used() -> None:
+def test_every_example_program_declares_its_output_and_every_file_is_used() -> None:
     assert len(PROGRAMS) >= 3
     assert [name for name, program in PROGRAMS.items() if not expected_lines(program)] == []
     assert [section.name for section in SECTIONS if section.files and not section.steps] == []

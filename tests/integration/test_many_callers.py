@@ -76,7 +76,7 @@ async def test_only_the_duplicate_in_a_batch_is_refused(hub: Hub) -> None:
     assert await other.result(TIMEOUT_S) == 2
 
 
-async def test_concurrent_workflows_keep_their_steps(hub: Hub) -> None:
+async def test_workflows_enqueued_concurrently_each_run_their_own_steps(hub: Hub) -> None:
     flows = [zhero.Flow("echo"), zhero.Flow("echo")]
     for value, flow in enumerate(flows):
         flow.add(echo, value)
@@ -84,14 +84,14 @@ async def test_concurrent_workflows_keep_their_steps(hub: Hub) -> None:
     assert [await job.result(TIMEOUT_S) for job in jobs] == [0, 1]
 
 
-async def test_only_the_first_enqueue_starts_a_periodic_task(hub: Hub) -> None:
+async def test_only_the_first_of_two_concurrent_calls_restarts_a_periodic_task(hub: Hub) -> None:
     await hub.stop_task("tick")
     first, second = await concurrently(hub, hub.enqueue("tick"), hub.enqueue("tick"))
     assert isinstance(first, zhero.Job)
     assert isinstance(second, zhero.AlreadyQueued)
 
 
-async def test_invalid_arguments_fail_only_their_own_enqueue(hub: Hub) -> None:
+async def test_invalid_arguments_do_not_fail_the_enqueue_calls_of_other_callers(hub: Hub) -> None:
     one, wrong, other = await concurrently(hub, *(hub.enqueue("echo", {key: 7}) for key in ("value", "valeu", "value")))
     assert isinstance(wrong, zhero.ParamsInvalid)
     assert [await job.result(TIMEOUT_S) for job in (one, other)] == [7, 7]

@@ -206,7 +206,7 @@ def test_only_nodes_with_same_cluster_name_join() -> None:
     asyncio.run(main())
 
 
-def test_node_joins_seed_by_name_or_address_even_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_joins_a_seed_even_if_the_seed_starts_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
         port = two_free_ports()
@@ -278,7 +278,7 @@ def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
     asyncio.run(main())
 
 
-def test_silent_process_in_runtime_dir_does_not_block_cluster(own_runtime_dir: Path) -> None:
+def test_unresponsive_process_in_the_runtime_directory_does_not_prevent_joining(own_runtime_dir: Path) -> None:
     async def main() -> None:
         with socket.socket() as mute:
             mute.bind(("127.0.0.1", 0))
@@ -366,7 +366,7 @@ def test_all_members_detect_killed_process() -> None:
     asyncio.run(main())
 
 
-def test_single_survivor_detects_kill_by_refused_connect() -> None:
+def test_only_surviving_node_detects_a_kill_when_its_connection_is_refused() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             events = one.events()
@@ -379,7 +379,7 @@ def test_single_survivor_detects_kill_by_refused_connect() -> None:
     asyncio.run(main())
 
 
-def test_restart_on_same_port_is_a_new_member() -> None:
+def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     async def main() -> None:
         port = two_free_ports()
         bind = f"tcp://127.0.0.1:{port}"
@@ -489,7 +489,7 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("how", ["sleep", "spin"])
-def test_node_with_blocked_loop_is_lagging_not_dead(how: str) -> None:
+def test_node_with_a_blocked_event_loop_is_lagging_but_not_dead(how: str) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             await wait_joined(one, others=("two",))
@@ -521,7 +521,7 @@ def test_holding_gil_for_three_seconds_causes_no_failover() -> None:
     asyncio.run(main())
 
 
-def test_stuck_loop_is_declared_dead_and_then_rejoins() -> None:
+def test_node_with_a_stuck_event_loop_is_declared_dead_and_later_rejoins() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two", stuck_after=2) as process:
             await wait_joined(one, others=("two",))
@@ -537,7 +537,7 @@ def test_stuck_loop_is_declared_dead_and_then_rejoins() -> None:
 # --- queries and events -----------------------------------------------------------------------------------------------
 
 
-def test_members_and_owner_are_readable_from_another_thread() -> None:
+def test_member_list_and_leader_can_be_read_from_another_thread() -> None:
     node = zhero.Node([add], name="one", **QUICK)
     with pytest.raises(zhero.NotRunning):
         node.members()
@@ -594,7 +594,7 @@ def test_events_reach_a_reader_on_another_loop() -> None:
 # --- leaks ------------------------------------------------------------------------------------------------------------
 
 
-def test_thirty_joins_and_leaves_leak_no_descriptors() -> None:
+def test_thirty_nodes_that_join_and_leave_leak_no_descriptors() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
             await wait_joined(one, two)
@@ -610,7 +610,7 @@ def test_thirty_joins_and_leaves_leak_no_descriptors() -> None:
     asyncio.run(main())
 
 
-def test_fifty_peer_kills_leak_no_descriptors_or_threads() -> None:
+def test_killing_a_peer_fifty_times_leaks_no_descriptors_or_threads() -> None:
     """Every second restart happens before the death is detected, so the new process replaces the old member."""
 
     async def main() -> None:

@@ -36,7 +36,7 @@ async def waits(node, task):
 @pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
 @pytest.mark.parametrize("kind", ["coroutine", "thread"])
 @pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
-async def test_wait_excludes_the_run_time(remote, kind, fails):
+async def test_wait_time_metric_excludes_the_run_time(remote, kind, fails):
     released = threading.Event()
 
     def in_thread():
@@ -71,7 +71,7 @@ async def instant(failures: int = 0) -> None:
 
 
 @pytest.mark.parametrize(("failures", "runs"), [(0, 1), (1, 2), (2, 2)])
-async def test_wait_is_recorded_per_run_and_excludes_delays(failures, runs):
+async def test_wait_time_is_recorded_for_each_attempt_and_excludes_requested_delays(failures, runs):
     async with TestNode([instant]) as node:
         await instant.options(run_in=HOUR_S).enqueue(failures)
         await node.advance(10 * HOUR_S)
@@ -80,7 +80,7 @@ async def test_wait_is_recorded_per_run_and_excludes_delays(failures, runs):
         assert sum_s < PATIENCE_S
 
 
-async def test_wait_excludes_run_time_of_a_blocking_coroutine():
+async def test_wait_time_excludes_the_run_time_of_a_blocking_coroutine():
     @zhero.task
     async def blocks() -> None:
         time.sleep(0.3)
@@ -94,7 +94,7 @@ async def test_wait_excludes_run_time_of_a_blocking_coroutine():
         assert sum_s + 0.3 <= elapsed_s + 0.002  # wait and run do not overlap; the engine's clock counts whole ms
 
 
-async def test_wait_includes_the_time_in_the_queue():
+async def test_wait_time_includes_the_time_spent_in_the_queue():
     async with TestNode([instant]) as node:
         await node.pause("instant")
         await instant.enqueue()
@@ -106,7 +106,7 @@ async def test_wait_includes_the_time_in_the_queue():
         assert HOUR_S <= sum_s < HOUR_S + PATIENCE_S
 
 
-async def test_blocked_event_loop_shows_as_lag():
+async def test_blocked_event_loop_increases_the_lag_metric():
     async with zhero.Node() as node, asyncio.timeout(PATIENCE_S):
         time.sleep(1)
         while await total(node, "zhero_loop_lag_seconds") < 0.5:

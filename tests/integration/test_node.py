@@ -67,7 +67,7 @@ def test_job_runs_and_returns_its_result() -> None:
     asyncio.run(main())
 
 
-def test_plain_function_runs_in_a_thread_with_tuples_intact() -> None:
+def test_sync_function_runs_in_a_thread_and_receives_tuples_unchanged() -> None:
     async def main() -> None:
         async with zhero.Node([whoami], **NODE_OPTIONS):
             name, pair = await (await whoami.enqueue((1, 2))).result(10)
@@ -242,7 +242,7 @@ def test_five_periodic_tasks_all_keep_running() -> None:
     asyncio.run(main())
 
 
-def test_job_can_await_another_with_one_worker() -> None:
+def test_job_can_await_another_job_even_with_only_one_worker() -> None:
     @zhero.task
     async def outer() -> int:
         return await (await add.enqueue(20, 1)).result(10) * 2
@@ -289,7 +289,7 @@ def test_broadcast_has_one_outcome_per_member() -> None:
     asyncio.run(main())
 
 
-def test_same_id_twice_creates_one_job() -> None:
+def test_enqueuing_the_same_id_twice_creates_one_job() -> None:
     async def main() -> None:
         async with zhero.Node([add], workers=0, drain_timeout=0) as node:
             first = await add.options(id="invoice-17").enqueue(1)
@@ -300,7 +300,7 @@ def test_same_id_twice_creates_one_job() -> None:
     asyncio.run(main())
 
 
-def test_invalid_enqueues_queue_nothing() -> None:
+def test_invalid_enqueue_calls_create_no_job() -> None:
     async def main() -> None:
         async with zhero.Node([add], workers=0, max_jobs=2, drain_timeout=0) as node:
             with pytest.raises(zhero.ParamsInvalid, match="argument 'a' is missing"):
@@ -328,7 +328,7 @@ def test_invalid_enqueues_queue_nothing() -> None:
     asyncio.run(main())
 
 
-def test_concurrent_enqueues_fill_the_queue_in_order(tmp_path: Path) -> None:
+def test_concurrent_enqueue_calls_are_accepted_in_order_until_the_queue_is_full(tmp_path: Path) -> None:
     async def main() -> None:
         options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([add], workers=0, max_jobs=100, **options) as node, zhero.Node([], **options) as other:
@@ -344,7 +344,7 @@ def test_concurrent_enqueues_fill_the_queue_in_order(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_only_one_concurrent_enqueue_restarts_a_periodic_task(tmp_path: Path) -> None:
+def test_only_one_of_several_concurrent_enqueue_calls_restarts_a_periodic_task(tmp_path: Path) -> None:
     @zhero.task(frequency=3_600_000)
     async def hourly() -> None: ...
 
@@ -363,7 +363,7 @@ def test_only_one_concurrent_enqueue_restarts_a_periodic_task(tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_pending_enqueues_complete_when_the_node_stops(tmp_path: Path) -> None:
+def test_pending_enqueue_calls_complete_when_the_node_stops(tmp_path: Path) -> None:
     async def main() -> None:
         options: dict[str, Any] = {**NODE_OPTIONS, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([], **options) as other:
@@ -378,7 +378,7 @@ def test_pending_enqueues_complete_when_the_node_stops(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_node_enqueue_honours_task_options() -> None:
+def test_enqueue_method_of_the_node_applies_the_options_of_the_task() -> None:
     @zhero.task
     async def add(a: int) -> int:
         return a
@@ -404,7 +404,7 @@ def test_node_accepts_a_single_task_and_rejects_non_tasks() -> None:
         zhero.Node(3)  # type: ignore[arg-type]
 
 
-def test_actions_run_through_the_run_action_task() -> None:
+def test_registered_actions_can_be_run_through_the_runaction_task() -> None:
     async def main() -> None:
         async with zhero.Node([], **NODE_OPTIONS) as node:
 
@@ -420,7 +420,7 @@ def test_actions_run_through_the_run_action_task() -> None:
     asyncio.run(main())
 
 
-def test_synchronous_code_starts_enqueues_and_stops() -> None:
+def test_node_can_be_started_used_and_stopped_from_synchronous_code() -> None:
     node = zhero.Node([add], **NODE_OPTIONS)
     node.start()
     try:
@@ -431,7 +431,7 @@ def test_synchronous_code_starts_enqueues_and_stops() -> None:
         assert node.stop() == 0
 
 
-def test_zero_drain_timeout_ends_a_shutdown_in_progress() -> None:
+def test_closing_again_with_zero_timeout_ends_a_shutdown_in_progress() -> None:
     @zhero.task
     async def endless() -> None:
         await asyncio.sleep(60)
@@ -458,7 +458,7 @@ def test_zero_drain_timeout_ends_a_shutdown_in_progress() -> None:
     asyncio.run(main())
 
 
-def test_set_tasks_is_atomic() -> None:
+def test_replacing_the_tasks_of_a_node_is_atomic() -> None:
     @zhero.task(name="add")
     async def subtract(a: int, b: int = 1) -> int:
         return a - b
@@ -474,7 +474,7 @@ def test_set_tasks_is_atomic() -> None:
     asyncio.run(main())
 
 
-def test_result_sync_timeout_leaves_the_job_running() -> None:
+def test_job_keeps_running_when_a_blocking_wait_for_its_result_times_out() -> None:
     release = threading.Event()
 
     @zhero.task
@@ -496,7 +496,7 @@ def test_result_sync_timeout_leaves_the_job_running() -> None:
         node.stop()
 
 
-def test_port_in_use_raises_bind_failed() -> None:
+def test_node_raises_bindfailed_when_its_port_is_in_use() -> None:
     async def main() -> None:
         async with zhero.Node([], bind="tcp://127.0.0.1:0") as node:
             endpoint = (await node.status()).members[0].endpoint
@@ -506,7 +506,7 @@ def test_port_in_use_raises_bind_failed() -> None:
     asyncio.run(main())
 
 
-def test_repeated_starts_and_stops_leak_nothing() -> None:
+def test_starting_and_stopping_nodes_repeatedly_leaks_no_resources() -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(200):

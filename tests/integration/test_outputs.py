@@ -165,7 +165,7 @@ async def test_sensitive_value_appears_in_no_output(
     assert task is in_child or "note on (hidden)" in outputs["spans"]
 
 
-async def test_api_log_is_redacted(caplog: pytest.LogCaptureFixture) -> None:
+async def test_sensitive_arguments_are_redacted_in_messages_that_a_task_logs(caplog: pytest.LogCaptureFixture) -> None:
     @zhero.task(name="logs", sensitive=("token",))
     def logs(token: str) -> None:
         node.log(f"using {token}")
@@ -204,7 +204,9 @@ async def test_error_text_cannot_forge_log_lines(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.parametrize("text", ["123", "null", "é\x9b\x7f\u202e\U000e0001"])
-async def test_json_params_follow_annotations_and_print_safely(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_json_arguments_are_converted_by_annotation_and_the_result_is_escaped(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with zhero.Node(tasks=[echo]):
         params = json.dumps({"day": "2026-03-04", "text": text})
         output = await command(capsys, "enqueue", "echo", "--wait", "--json", params)
@@ -239,13 +241,13 @@ def abandons_in_child() -> int:
 
 
 @pytest.mark.parametrize("task", [abandons_on_loop, abandons_in_child])
-async def test_cancelled_save_logs_no_error(task: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_cancelling_the_save_of_a_checkpoint_logs_no_error(task: Any, caplog: pytest.LogCaptureFixture) -> None:
     async with zhero.Node(tasks=[task]), zhero.Node(tasks=[task]) as node:
         assert await (await node.enqueue(task)).result(PATIENCE_S) == 2
     assert [record for record in caplog.records if record.exc_info] == []
 
 
-async def test_error_for_deep_nesting_has_a_short_path() -> None:
+async def test_error_for_a_deeply_nested_argument_shortens_the_path() -> None:
     nested: list[Any] = []
     for _ in range(1_100):
         nested = [nested]

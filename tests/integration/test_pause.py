@@ -43,7 +43,7 @@ async def paused(node: zhero.Node) -> list[str]:
     return [str(pause) for pause in (await node.status()).pauses]
 
 
-async def test_jobs_paused_by_argument_wait_until_resumed(node: zhero.Node) -> None:
+async def test_jobs_that_match_a_paused_argument_value_wait_until_resumed(node: zhero.Node) -> None:
     assert await node.pause(send, {"customer": 7}) == []
     seven, eight = await send.enqueue_many([{"customer": 7}, {"customer": 8}])
     assert await eight.result(10) == "hi 8"
@@ -55,7 +55,7 @@ async def test_jobs_paused_by_argument_wait_until_resumed(node: zhero.Node) -> N
     assert await paused(node) == []
 
 
-async def test_timed_pause_expires(node: zhero.Node) -> None:
+async def test_pause_rule_expires_after_its_duration(node: zhero.Node) -> None:
     await node.pause("send", until=timedelta(milliseconds=50))
     assert await (await send.enqueue(1)).result(10) == "hi 1"
 

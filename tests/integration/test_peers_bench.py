@@ -33,7 +33,7 @@ KILLED_PIDS = frozenset({DEAD})
 # --- parsing ----------------------------------------------------------------------------------------------------------
 
 
-def test_parsing_marks_ignores_incomplete_last_mark() -> None:
+def test_parser_ignores_an_incomplete_record_at_the_end() -> None:
     written = MARK.pack(7, DEAD, 1.5) + MARK.pack(-8, DEAD, 2.5)
     complete = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
     assert parse_marks(written) == complete
@@ -46,7 +46,7 @@ def test_used_memory_is_parsed_from_redis_info() -> None:
         used_memory("# Memory\r\n")
 
 
-def test_last_line_skips_blank_lines() -> None:
+def test_last_line_of_output_is_found_despite_trailing_blank_lines() -> None:
     assert environments.last_line("one\n\n  two  \n\n") == "two"
     assert environments.last_line("") == "no output"
 
@@ -63,7 +63,7 @@ def marks(*of: tuple[int, int, float, bool]) -> list[Mark]:
     return [Mark(number, process, at, end) for number, process, at, end in of]
 
 
-def test_interrupted_job_is_stranded_until_it_restarts() -> None:
+def test_interrupted_job_counts_as_stranded_until_it_starts_again() -> None:
     found = marks(
         (0, DEAD, 1.0, False),
         (0, DEAD, 1.1, True),
@@ -78,7 +78,7 @@ def test_interrupted_job_is_stranded_until_it_restarts() -> None:
     )
 
 
-def test_job_finishing_long_after_the_others_is_stranded() -> None:
+def test_job_that_finishes_long_after_the_others_counts_as_stranded() -> None:
     found = marks((0, ALIVE, 2.1, False), (0, ALIVE, 2.2, True), (1, ALIVE, 62.0, False), (1, ALIVE, 62.1, True))
     assert analyze_kill(found, 2, 2.0, KILLED_PIDS) == Outcome(
         2, running=0, lost=0, again=0, stranded=1, stranded_s=pytest.approx(60.1)
@@ -150,7 +150,7 @@ def results_of_two() -> Results:
     return results
 
 
-def test_report_compares_by_round_and_with_best_eligible_peer() -> None:
+def test_report_compares_zhero_with_the_best_comparable_library_in_each_round() -> None:
     """Throughput goals consider only peers that acknowledge a job after it has run."""
     results = results_of_two()
     found = {(measure.name, measure.against): measure for measure in measures(results)}

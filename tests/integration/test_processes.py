@@ -260,7 +260,7 @@ def test_function_runs_in_a_reused_child_process(module: Path) -> None:
 
 
 @pytest.mark.parametrize("deleted", ["task", "interpreter"])
-def test_job_is_snoozed_when_its_release_is_deleted(
+def test_job_is_snoozed_if_its_code_or_interpreter_has_been_deleted(
     module: Path, deleted: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     interpreter = module.with_name("python")
@@ -277,7 +277,7 @@ def test_job_is_snoozed_when_its_release_is_deleted(
     assert caplog.text.count(f"{file} has been deleted") == 1
 
 
-def test_current_works_in_a_child_process(module: Path) -> None:
+def test_current_job_is_available_in_a_child_process(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module) as harness:
             job = harness.submit("about")
@@ -306,7 +306,7 @@ def test_child_inherits_directory_sys_path_and_environment(
     asyncio.run(scenario())
 
 
-def test_child_calls_task_objects_and_classes(module: Path) -> None:
+def test_child_process_can_call_task_objects_and_task_classes(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module, workers=1) as harness:
             for attribute in ("bound_elsewhere", "Task", "Outer.Inner", "name_that_was_rebound"):
@@ -408,7 +408,7 @@ def test_crashed_child_fails_only_its_own_job(module: Path, function: str, expec
     asyncio.run(scenario())
 
 
-def test_crash_is_detected_although_forked_process_lives_on(module: Path, tmp_path: Path) -> None:
+def test_child_crash_is_detected_although_a_process_it_forked_is_still_alive(module: Path, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Harness(module, workers=1) as harness:
             finished = await harness.run("dies_before_what_it_forked", file=str(tmp_path / "end"))
@@ -501,7 +501,7 @@ def test_no_more_children_than_slots_are_started(module: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_child_ignores_node_signals_but_its_subprocesses_do_not(module: Path) -> None:
+def test_child_ignores_stop_signals_but_its_subprocesses_still_receive_them(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module) as harness:
             assert await harness.result("interrupts_itself") == "still here"
@@ -510,7 +510,7 @@ def test_child_ignores_node_signals_but_its_subprocesses_do_not(module: Path) ->
     asyncio.run(scenario())
 
 
-def test_repeated_pools_leak_no_threads_or_descriptors(module: Path) -> None:
+def test_creating_process_pools_repeatedly_leaks_no_threads_or_descriptors(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module, workers=1) as harness:
             assert (await harness.run("pid")).disposition is Disposition.DONE

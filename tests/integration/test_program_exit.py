@@ -55,7 +55,7 @@ SERVERS = {
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_job_uses_pools_after_the_script_has_ended(name, tmp_path):
+def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     (tmp_path / "app.py").write_text(APP)
     ran = subprocess.run([sys.executable, "-c", PROGRAMS[name]], cwd=tmp_path, capture_output=True, timeout=60)
     assert ran.returncode == 0, ran.stderr
@@ -65,7 +65,7 @@ def test_job_uses_pools_after_the_script_has_ended(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
-def test_job_uses_pools_while_the_server_stops(name, tmp_path):
+def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
     program = Path(sys.executable).with_name(name)
     if not program.exists():
         pytest.skip(f"{name} is not installed")

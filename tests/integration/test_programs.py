@@ -73,7 +73,7 @@ def test_process_job_can_use_a_process_pool(tmp_path: Path, method: str) -> None
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")
 
 
-def test_child_processes_find_a_program_run_as_a_package(tmp_path: Path) -> None:
+def test_child_processes_can_import_a_program_started_as_a_package(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "__init__.py").touch()
     (tmp_path / "app" / "numbers_.py").write_text("def double(n):\n    return 2 * n\n")

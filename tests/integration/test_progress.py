@@ -146,7 +146,7 @@ async def stepwise(steps: int) -> str:
     return "done"
 
 
-async def test_follow_yields_each_update_until_the_job_finishes() -> None:
+async def test_following_a_job_yields_each_update_until_the_job_finishes() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1), zhero.Client("progress") as client:
         job = await client.enqueue("stepwise", {"steps": 3})
         reported: list[int] = []
@@ -160,7 +160,7 @@ async def test_follow_yields_each_update_until_the_job_finishes() -> None:
         assert [change async for change in job.follow()] == []
 
 
-async def test_closing_follow_early_leaks_no_asyncio_task() -> None:
+async def test_closing_the_progress_iterator_early_leaks_no_asyncio_task() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1):
         job = await stepwise.enqueue(1)
         await wait_for_progress(job, lambda item: item.done == 1)

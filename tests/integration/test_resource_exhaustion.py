@@ -138,7 +138,7 @@ async def addresses(target: zhero.Node) -> list[tuple[str, int]]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are counted, and listeners paused, on Linux")
 @pytest.mark.parametrize("which", [0, 1], ids=["inbox", "heartbeats"])
-def test_connection_flood_uses_few_descriptors_and_spares_members(which: int) -> None:
+def test_connection_flood_uses_few_descriptors_and_does_not_affect_members(which: int) -> None:
     async def work() -> None:
         async with node("one") as one, node("two", workers=0) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
@@ -170,7 +170,7 @@ def test_connection_flood_uses_few_descriptors_and_spares_members(which: int) ->
 
 
 @pytest.mark.parametrize("how", ["endless multipart", "endless handshake", "oversize", "slow"])
-def test_unfinished_message_closes_connection(how: str) -> None:
+def test_connection_is_closed_if_its_message_never_ends(how: str) -> None:
     """After a valid greeting, the peer sends endless parts or commands, a huge frame, or one byte at a time."""
 
     def send_until_closed(address: tuple[str, int]) -> int:
@@ -221,7 +221,7 @@ def test_unfinished_message_closes_connection(how: str) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
 @pytest.mark.parametrize("size", [1, 300, 100_000])
-def test_endless_authenticated_message_is_cut_off_with_bounded_memory(size: int) -> None:
+def test_endless_message_from_an_authenticated_peer_cannot_exhaust_memory(size: int) -> None:
     """Encryption wraps each part, so a part of one byte takes 36 bytes on the wire."""
 
     async def work() -> None:
@@ -246,7 +246,7 @@ def test_endless_authenticated_message_is_cut_off_with_bounded_memory(size: int)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
-def test_subscriber_with_endless_subscriptions_is_disconnected() -> None:
+def test_peer_that_subscribes_endlessly_is_disconnected() -> None:
     async def work() -> None:
         secret = generate()
         async with node("one", secret=secret) as one, node("two", workers=0, secret=secret) as two:

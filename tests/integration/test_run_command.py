@@ -60,7 +60,7 @@ def connected():
         yield until(connect)
 
 
-def test_result_wait_survives_a_restart_of_the_only_node(tmp_path):
+def test_client_keeps_waiting_for_a_result_while_the_only_node_restarts(tmp_path):
     folder, command = tmp_path / "app", (*RUN, "--data-dir", "journal")
     with ThreadPoolExecutor() as pool, running(folder, *command, "--workers", "0") as old, connected() as client:
         result = pool.submit(client.enqueue_sync("where").result_sync, TIMEOUT_S)
@@ -71,7 +71,7 @@ def test_result_wait_survives_a_restart_of_the_only_node(tmp_path):
             assert result.result() == str(folder / "jobs.py")
 
 
-def test_process_job_moves_when_its_release_is_deleted(tmp_path):
+def test_process_job_moves_to_another_node_when_its_code_is_deleted(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     log = old.with_suffix(".log")
     with running(old, *RUN), connected() as client:
@@ -96,7 +96,7 @@ def test_process_job_runs_under_uwsgi(tmp_path):
 
 
 @pytest.mark.parametrize(("options", "has_journal"), [((), False), (("--data-dir", "auto"), True)])
-def test_journal_is_opt_in_during_a_test_run(tmp_path, monkeypatch, options, has_journal):
+def test_node_under_pytest_writes_a_journal_only_if_asked_to(tmp_path, monkeypatch, options, has_journal):
     monkeypatch.delenv("ZHERO_DATA_DIR")
     with running(tmp_path / "app", *RUN, *options, PYTEST_VERSION=pytest.__version__), connected() as client:
         client.enqueue_sync("where", run_in=3600)

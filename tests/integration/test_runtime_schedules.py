@@ -69,7 +69,7 @@ async def test_schedule_enqueues_a_job_at_each_due_time(node: TestNode) -> None:
     assert plan.next_at == datetime(2026, 1, 4, 9, tzinfo=BERLIN)
 
 
-async def test_plan_is_idempotent_and_new_arguments_replace_it(node: TestNode) -> None:
+async def test_creating_a_schedule_again_replaces_it_only_if_the_arguments_differ(node: TestNode) -> None:
     for _ in range(3):  # as every worker does at startup
         await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *")
     await node.advance(DAY)
@@ -79,7 +79,7 @@ async def test_plan_is_idempotent_and_new_arguments_replace_it(node: TestNode) -
     assert [plan.params for plan in await node.plans()] == [{"customer": 8}]
 
 
-async def test_schedule_follows_advance_without_an_initial_time() -> None:
+async def test_schedule_runs_on_a_test_node_that_has_no_initial_time() -> None:
     ran.clear()
     async with TestNode([sync]) as node:
         await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
@@ -87,7 +87,7 @@ async def test_schedule_follows_advance_without_an_initial_time() -> None:
     assert len(ran) == 3
 
 
-async def test_schedule_ends_after_times_or_until(node: TestNode) -> None:
+async def test_schedule_ends_when_its_run_count_or_end_time_is_reached(node: TestNode) -> None:
     await node.plan("three", "sync", {"customer": 3}, frequency=timedelta(hours=1), times=3)
     await node.plan("two", "sync", {"customer": 2}, cron="0 * * * *", until=NEW_YEAR + timedelta(hours=2.5))
     await node.advance(DAY)
@@ -127,19 +127,19 @@ async def test_schedule_can_be_paused_resumed_run_and_removed(node: TestNode) ->
             await operation()
 
 
-async def test_run_is_skipped_while_the_previous_job_is_unfinished(node: TestNode) -> None:
+async def test_scheduled_run_is_skipped_while_the_previous_job_is_unfinished(node: TestNode) -> None:
     await node.plan("slow", slow, {"minutes": 150}, cron="0 * * * *")
     await node.advance(timedelta(hours=7.5))
     assert [job.partition("T")[2][:5] for job in dict.fromkeys(job for _, job in ran)] == ["00:00", "03:00", "06:00"]
 
 
-async def test_skipped_runs_do_not_count_towards_times(node: TestNode) -> None:
+async def test_skipped_runs_do_not_count_towards_the_run_limit(node: TestNode) -> None:
     await node.plan("slow", slow, {"minutes": 150}, frequency=timedelta(hours=1), times=2)
     await node.advance(DAY)
     assert len({job for _, job in ran}) == 2
 
 
-async def test_only_the_latest_missed_run_is_made_up(node: TestNode) -> None:
+async def test_schedule_catches_up_only_on_the_latest_missed_run(node: TestNode) -> None:
     await node.plan("hourly", sync, {"customer": 7}, cron="0 * * * *")
     await node.pause("runPlan")
     await node.advance(timedelta(hours=5.5))

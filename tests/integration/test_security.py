@@ -173,7 +173,9 @@ def test_unencrypted_greeting_is_counted_as_not_encrypted(mechanism: bytes) -> N
     run_with_timeout(work())
 
 
-def test_no_peer_is_admitted_without_a_running_gate(outsider: zmq.Context[zmq.Socket[bytes]]) -> None:
+def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
+    outsider: zmq.Context[zmq.Socket[bytes]],
+) -> None:
     ring = Keyring((keys_of(generate(), CLUSTER),))
     context = new_context()
     with outsider.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as inbox:
@@ -191,7 +193,7 @@ def test_no_peer_is_admitted_without_a_running_gate(outsider: zmq.Context[zmq.So
     context.destroy(0)
 
 
-def test_application_zap_handler_does_not_admit_peers_to_node() -> None:
+def test_zap_handler_of_the_application_cannot_admit_peers_to_the_node() -> None:
     """Each ZeroMQ context has one ZAP handler, and the node does not use the application's context."""
 
     async def work() -> None:
@@ -381,7 +383,7 @@ def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) ->
     run_with_timeout(work())
 
 
-def test_secret_rotation_under_load_loses_and_repeats_nothing() -> None:
+def test_rotating_the_secret_under_load_neither_loses_nor_repeats_jobs() -> None:
     """The documented procedure: accept the new secret too, then listen with it, then remove the old one."""
 
     async def work() -> None:

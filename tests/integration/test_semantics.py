@@ -80,7 +80,7 @@ def types_of(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("scope", ["any", "all"])
-def test_inline_run_affects_no_queue_or_schedule(scope: Any) -> None:
+def test_running_a_task_inline_changes_no_queue_or_schedule(scope: Any) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 
     @zhero.task(scope=scope, frequency=3_600_000)
@@ -118,7 +118,7 @@ def test_inline_run_affects_no_queue_or_schedule(scope: Any) -> None:
 # --- row 6 and T22: runAction -------------------------------------------------------------------------------------
 
 
-def test_unknown_or_failing_action_is_a_failed_job(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_fails_if_its_action_is_unknown_or_raises(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with zhero.Node(drain_timeout=5) as node:
 
@@ -232,7 +232,7 @@ def test_unserializable_argument_is_refused_by_name(invalid: Any) -> None:
 # --- row 22 and T12: run_at ---------------------------------------------------------------------------------------
 
 
-def test_run_at_in_the_past_runs_immediately() -> None:
+def test_job_whose_due_time_is_in_the_past_runs_immediately() -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             long_ago = datetime(1999, 1, 1, tzinfo=UTC)
@@ -245,7 +245,7 @@ def test_run_at_in_the_past_runs_immediately() -> None:
     asyncio.run(main())
 
 
-def test_job_never_starts_before_run_at() -> None:
+def test_job_never_starts_before_its_due_time() -> None:
     started: dict[float, float] = {}
 
     @zhero.task
@@ -267,7 +267,7 @@ def test_job_never_starts_before_run_at() -> None:
 # --- row 23: toAnnounce -------------------------------------------------------------------------------------------
 
 
-def test_unannounced_job_logs_only_errors(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_with_announce_disabled_logs_only_its_errors(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "zhero")
 
     @zhero.task
@@ -342,7 +342,7 @@ def test_failures_are_logged_at_warning_level_and_above(caplog: pytest.LogCaptur
 # --- row 24: success ----------------------------------------------------------------------------------------------
 
 
-def test_any_return_value_succeeds_and_any_exception_fails() -> None:
+def test_job_succeeds_on_any_return_value_and_fails_on_any_exception() -> None:
     values = [None, True, False, 0, "", [], (None, True), {"error": "no"}, b"x"]
     errors = [ValueError("x"), KeyError("k"), Exception(), AssertionError(), StopAsyncIteration()]
 

@@ -52,7 +52,7 @@ def tasks(tmp_path: Path) -> Path:
     return folder
 
 
-def test_sensitive_argument_reaches_the_task_but_no_output(
+def test_sensitive_argument_reaches_the_task_but_appears_in_no_output(
     tasks: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown: list[str] = []

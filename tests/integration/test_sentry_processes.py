@@ -91,7 +91,7 @@ def run(folder, scenario):
 
 
 @pytest.mark.parametrize("scenario", ["workers_die", "only_node_dies"])
-def test_poisoned_job_is_reported_once(tmp_path, scenario):
+def test_job_that_keeps_killing_nodes_is_reported_once(tmp_path, scenario):
     _, events = run(tmp_path, scenario)
     assert [event[:2] for event in events] == [["kills_node", ["Poisoned"]]]
 

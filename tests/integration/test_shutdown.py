@@ -103,7 +103,7 @@ threading.Thread(target=later).start()
     assert notes(tmp_path) == list("123")
 
 
-def test_slow_exit_logs_the_wait_and_the_lost_jobs(tmp_path: Path) -> None:
+def test_program_logs_that_it_waits_at_exit_and_counts_the_lost_jobs(tmp_path: Path) -> None:
     result = run_program(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
     assert "waiting up to 3 s for jobs" in result.stderr
     assert re.search(r"jobs that will not run node=.* jobs=3$", result.stderr, re.MULTILINE)
@@ -137,7 +137,7 @@ asyncio.run(main())
     assert re.search(r"jobs that will not run node=.* jobs=3$", run_program(tmp_path, program).stderr, re.MULTILINE)
 
 
-def test_idle_loop_is_run_at_exit_to_finish_jobs(tmp_path: Path) -> None:
+def test_idle_event_loop_is_run_at_exit_so_that_jobs_finish(tmp_path: Path) -> None:
     program = """
 loop = asyncio.new_event_loop()
 loop.run_until_complete(node.__aenter__())
@@ -271,12 +271,12 @@ def test_program_stops_gracefully_as_pid_1(tmp_path: Path) -> None:
         assert {"1", "2"} < set(notes(tmp_path))
 
 
-def test_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) -> None:
+def test_zhero_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) -> None:
     result = run_program(tmp_path, "threading.Timer(1, node.stop).start(); print(zhero.run(node))")
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "0\n")
 
 
-def test_run_in_a_loop_or_thread_suggests_the_alternative(tmp_path: Path) -> None:
+def test_zhero_run_in_an_event_loop_or_thread_suggests_an_alternative(tmp_path: Path) -> None:
     program = """
 async def main():
     try:

@@ -15,7 +15,7 @@ TIMEOUT_S = 10.0
 
 
 @pytest.mark.parametrize("has_journals", [False, True])
-def test_job_that_blocks_its_loop_does_not_delay_its_own_enqueue(has_journals: bool, tmp_path: Path) -> None:
+def test_enqueue_call_returns_even_if_the_job_blocks_the_workers_event_loop(has_journals: bool, tmp_path: Path) -> None:
     accepted = threading.Semaphore(0)
 
     @zhero.task

@@ -43,7 +43,7 @@ def test_single_job_runs_within_one_loop_iteration():
     assert run_on_idle_node(scenario) == ["accepted", "job", "turned"]
 
 
-def test_calls_without_a_pause_are_processed_together():
+def test_calls_made_without_yielding_to_the_event_loop_are_processed_together():
     async def scenario(note, seen):
         low, gone = await note.enqueue("low"), await note.enqueue("gone")
         await note.options(priority=5).enqueue("high")
@@ -64,7 +64,7 @@ def test_waiting_caller_resumes_before_the_next_job_starts():
 
 
 @pytest.mark.parametrize("how", ["cancelled before", "cancelled after", "ends with its job"])
-def test_driver_step_is_not_lost_when_a_worker_exits(how):
+def test_job_still_runs_if_a_worker_task_exits_around_the_enqueue_call(how):
     def cancel_workers():
         workers = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-worker"]
         assert workers

@@ -143,7 +143,7 @@ ENDINGS = {
 
 @pytest.mark.parametrize("kind", ["sync", "scoped", "async", "async_scoped"])
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_jobs_match_committed_rows(make_engine, enqueued, kind, ending):
+def test_jobs_are_enqueued_only_for_rows_that_were_committed(make_engine, enqueued, kind, ending):
     def scenario(session, handle):
         def order(number):
             enqueue_after_commit(handle, send, number)
@@ -192,7 +192,7 @@ def test_jobs_wait_for_the_outer_transaction_of_a_connection(make_engine, in_pro
 
 
 @pytest.mark.parametrize(("ending", "expected"), [("commit", [1]), ("rollback", [])])
-def test_jobs_wait_for_every_connection_in_binds(in_production, ending, expected):
+def test_jobs_are_enqueued_only_after_every_bound_connection_commits(in_production, ending, expected):
     with create_engine("sqlite://").connect() as orders, create_engine("sqlite://").connect() as invoices:
         Base.metadata.create_all(orders)
         Base.metadata.create_all(invoices)
@@ -205,19 +205,19 @@ def test_jobs_wait_for_every_connection_in_binds(in_production, ending, expected
     assert in_production() == expected
 
 
-def test_engines_in_binds_enqueue_at_session_commit(make_engine, in_production):
+def test_session_bound_to_engines_enqueues_its_jobs_when_it_commits(make_engine, in_production):
     place_order(Session(binds={Order: make_engine()}), 1)
     assert in_production() == [1]
 
 
-def test_autocommit_connection_does_not_hold_jobs(in_production):
+def test_autocommit_connection_does_not_delay_jobs(in_production):
     with create_engine("sqlite://", isolation_level="AUTOCOMMIT").connect() as connection:
         Base.metadata.create_all(connection)
         place_order(Session(connection), 1)
     assert in_production() == [1]
 
 
-def test_jobs_survive_a_version_that_bypasses_the_commit_hook(make_engine, in_production, caplog):
+def test_jobs_are_enqueued_even_if_sqlalchemy_bypasses_the_commit_hook(make_engine, in_production, caplog):
     with make_engine().begin() as connection:
         place_order(Session(connection), 1)
         del connection._commit_impl
@@ -227,7 +227,9 @@ def test_jobs_survive_a_version_that_bypasses_the_commit_hook(make_engine, in_pr
 
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("committer", ["session", "connection"])
-def test_jobs_match_rows_after_a_swallowed_error(make_engine, in_production, committer, is_async):
+def test_jobs_match_the_committed_rows_after_a_database_error_is_caught(
+    make_engine, in_production, committer, is_async
+):
     def scenario(connection):
         if committer == "connection":
             connection.begin()
@@ -349,20 +351,20 @@ def test_ordinary_node(order):
 
 
 @pytest.mark.slow
-def test_test_suite_recipe_enqueues_at_session_commit(tmp_path):
+def test_recipe_for_test_suites_enqueues_jobs_when_the_session_commits(tmp_path):
     (tmp_path / "test_shop.py").write_text(SUITE)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "zhero.pytest_plugin"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert "32 passed" in ran.stdout, ran.stdout
 
 
-def test_test_node_does_not_wait_for_the_connection(make_engine, enqueued):
+def test_testnode_enqueues_jobs_without_waiting_for_the_connection_to_commit(make_engine, enqueued):
     with make_engine().begin() as connection:
         place_order(Session(connection), 1)
         assert enqueued() == [1]
 
 
-def test_arguments_are_encoded_and_measured_at_the_call(enqueued):
+def test_arguments_are_copied_and_size_checked_before_the_commit(enqueued):
     with Session() as session, session.begin():
         numbers = [1]
         enqueue_after_commit(session, send, numbers)

@@ -57,7 +57,7 @@ def await_delayed_in_thread(what: str) -> str:
     return note.options(run_in=HOUR).enqueue_soon(what).result_sync()
 
 
-async def test_advance_runs_each_job_at_its_due_time() -> None:
+async def test_advancing_the_clock_runs_each_job_at_its_due_time() -> None:
     async with TestNode([note]) as node:
         for hours in (3, 1, 2):
             await note.options(run_in=hours * HOUR).enqueue(f"{hours} h")
@@ -69,7 +69,7 @@ async def test_advance_runs_each_job_at_its_due_time() -> None:
         assert seen[3:] == ["now"]
 
 
-async def test_advance_runs_retries_and_reports_errors() -> None:
+async def test_advancing_the_clock_runs_retries_and_reports_errors() -> None:
     async with TestNode([fail]) as node:
         await fail.enqueue(1)
         (good,) = await node.advance(HOUR)
@@ -79,14 +79,14 @@ async def test_advance_runs_retries_and_reports_errors() -> None:
     assert (bad.kind, bad.attempt, bad.error) == ("failed", 3, "ConnectionError: not yet")
 
 
-async def test_advance_runs_every_occurrence_of_a_periodic_task() -> None:
+async def test_advancing_the_clock_runs_every_occurrence_of_a_periodic_task() -> None:
     async with TestNode([tick]) as node:
         await node.advance(HOUR + 60)
         assert len(seen) == 6
         assert len(set(seen)) == 6
 
 
-async def test_job_awaiting_a_delayed_job_resumes_after_advance() -> None:
+async def test_job_that_awaits_a_delayed_job_resumes_when_the_clock_advances() -> None:
     async with TestNode([note, await_delayed, await_delayed_in_thread], workers=1) as node:
         jobs = [await await_delayed.enqueue("a"), await await_delayed_in_thread.enqueue("b")]
         assert await node.advance(HOUR - 60) == []
@@ -95,14 +95,14 @@ async def test_job_awaiting_a_delayed_job_resumes_after_advance() -> None:
         assert [await job.result(timeout=5) for job in jobs] == ["a", "b"]
 
 
-async def test_clock_runs_normally_between_advances() -> None:
+async def test_clock_runs_at_normal_speed_between_calls_to_advance() -> None:
     async with TestNode([note]) as node:
         job = await note.options(run_in=HOUR).enqueue("soon")
         await node.advance(HOUR - 0.2)
         assert await job.result(timeout=30) == "soon"
 
 
-async def test_advance_timeout_names_the_running_job() -> None:
+async def test_timeout_error_of_advance_names_the_job_that_is_still_running() -> None:
     release = asyncio.Event()
 
     @zhero.task(name="stay")
@@ -137,7 +137,7 @@ async def test_node_stays_isolated_despite_project_settings(monkeypatch: pytest.
         assert node.settings.durability == "memory"
 
 
-def test_advance_sync_works_without_asyncio() -> None:
+def test_clock_can_be_advanced_without_asyncio() -> None:
     node = TestNode([note])
     node.start()
     try:
@@ -151,7 +151,7 @@ def test_advance_sync_works_without_asyncio() -> None:
         node.stop()
 
 
-async def test_advance_rejects_invalid_durations_and_misuse() -> None:
+async def test_advance_method_rejects_invalid_durations_and_calls_in_the_wrong_state() -> None:
     async with TestNode([note]) as node:
         for wrong in (-1, "1 h", timedelta(seconds=-1)):
             with pytest.raises(
@@ -221,7 +221,7 @@ async def test_cron_handles_daylight_saving_changes() -> None:
     ]
 
 
-async def test_weekly_cron_keeps_local_time_all_year() -> None:
+async def test_weekly_cron_task_runs_at_the_same_local_time_all_year() -> None:
     async with TestNode([weekly], now=datetime(2026, 1, 1, tzinfo=UTC)) as node:
         await node.advance(timedelta(days=365))
     days = [at for at in seen if isinstance(at, datetime)]
@@ -230,7 +230,7 @@ async def test_weekly_cron_keeps_local_time_all_year() -> None:
     assert {at.utcoffset() for at in days} == {timedelta(hours=1), timedelta(hours=2)}
 
 
-async def test_run_at_is_relative_to_the_test_clock() -> None:
+async def test_due_time_of_a_job_is_compared_with_the_test_clock() -> None:
     async with TestNode([note], now=datetime(2026, 1, 1, tzinfo=UTC)) as node:
         await node.advance(timedelta(days=1))
         await note.options(run_at=datetime(2026, 1, 3, tzinfo=UTC)).enqueue("third")
@@ -238,12 +238,12 @@ async def test_run_at_is_relative_to_the_test_clock() -> None:
         assert len(await node.advance(timedelta(hours=2))) == 1
 
 
-async def test_naive_initial_time_is_rejected() -> None:
+async def test_initial_time_without_a_time_zone_is_rejected() -> None:
     with pytest.raises(ValueError, match="no time zone"):
         TestNode([note], now=datetime(2026, 1, 1))
 
 
-def test_enqueued_takes_a_task_and_rejects_unknown_names() -> None:
+def test_enqueued_method_accepts_a_task_and_rejects_unknown_task_names() -> None:
     @zhero.task
     def send(order: str) -> None: ...
 

@@ -193,7 +193,7 @@ async def of_anything(value: Any, **more: object) -> Any:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", VALUES)
-async def test_unannotated_value_arrives_equal_or_is_rejected(kind: str) -> None:
+async def test_unannotated_value_either_arrives_unchanged_or_is_rejected(kind: str) -> None:
     value = VALUES[kind][1]
     async with zhero.Node(tasks=[unannotated, of_anything]) as node:
         for task in (unannotated, of_anything):

@@ -67,7 +67,7 @@ async def test_batch_is_deduplicated_job_by_job() -> None:
         assert len(await node.advance(5)) == 2
 
 
-async def test_then_raise_reports_the_id_of_the_existing_job() -> None:
+async def test_error_for_a_duplicate_includes_the_id_of_the_existing_job() -> None:
     async with TestNode([pay]) as node:
         first = await pay.enqueue("t0p-secret", 5)
         assert await first.result() == 5
@@ -90,7 +90,7 @@ async def test_enqueue_by_name_from_a_client_is_deduplicated() -> None:
         assert (second.id, second.existed) == (first.id, True)
 
 
-async def test_unique_can_be_set_for_one_enqueue() -> None:
+async def test_unique_option_can_be_set_for_a_single_enqueue_call() -> None:
     async with TestNode([note]):
         once = note.options(run_in=5, unique="what")
         assert (await once.enqueue("a", "ann")).id == (await once.enqueue("a", "bob")).id

@@ -102,7 +102,7 @@ def run(work: Any) -> None:
     asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
 
 
-def test_later_build_with_extra_fields_joins_and_runs_jobs() -> None:
+def test_newer_node_with_extra_message_fields_joins_and_runs_jobs() -> None:
     async def work() -> None:
         async with zhero.Node([], cluster=CLUSTER, name="one", profile="fast", workers=0) as one:
             with other_build(EXTRA_FIELDS_PATCH) as child:
@@ -277,7 +277,7 @@ async def requested_by() -> str:
     return REQUEST.get()
 
 
-def test_jobs_with_carried_headers_run_beside_an_old_member(tmp_path: Path) -> None:
+def test_jobs_that_carry_context_variables_run_in_a_mixed_version_cluster(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
 
     async def work(old: NodeProcess) -> None:

@@ -113,7 +113,7 @@ def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(max(1, ROUNDS)))
-def test_minority_starts_nothing_in_majority_mode(number: int, lab: Lab) -> None:
+def test_minority_side_starts_no_jobs_in_majority_mode(number: int, lab: Lab) -> None:
     rng = Random(f"{SEED} majority {number}")
     fast = PROFILES[PROFILE]
     fence_s = (fast.silence_ms + 2 * fast.ping_ms) / 1000 + LATE_S

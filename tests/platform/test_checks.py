@@ -129,26 +129,26 @@ def verdict_of(tmp_path):
 
 
 @pytest.mark.parametrize("name", FAULTY)
-def test_fault_is_found(verdict_of, name):
+def test_each_faulty_history_produces_the_expected_finding(verdict_of, name):
     kind, events = FAULTY[name]
     verdict = verdict_of(events)
     assert (verdict.status, [finding.kind for finding in verdict.findings]) == ("FAIL", [kind])
 
 
 @pytest.mark.parametrize("name", SOUND)
-def test_sound_history_passes(verdict_of, name):
+def test_history_without_faults_passes_the_checks(verdict_of, name):
     verdict = verdict_of(SOUND[name])
     assert verdict.status == "PASS", str(verdict)
 
 
-def test_traceback_in_server_output_is_an_alarm(verdict_of):
+def test_traceback_in_the_server_output_is_reported_as_a_finding(verdict_of):
     output = 'Exception in thread x:\nTraceback (most recent call last):\n  File "x.py", line 1\nKeyError: 1\n'
     assert [finding.text for finding in verdict_of([], output=output).findings] == [
         "traceback in the output of web1: KeyError: 1"
     ]
 
 
-def test_known_failure_hides_nothing_else(verdict_of):
+def test_known_failure_does_not_hide_other_findings(verdict_of):
     known = (Known("lost", "a reason", r"^job 1 "),)
     assert verdict_of(accepted("1"), known).status == "KNOWN"
     verdict = verdict_of(accepted("1") + accepted("2") + run(outcome="failed") + run(at=5, outcome="failed"), known)
@@ -158,7 +158,7 @@ def test_known_failure_hides_nothing_else(verdict_of):
     ]
 
 
-def test_run_without_evidence_fails(tmp_path):
+def test_scenario_that_recorded_no_events_fails(tmp_path):
     (tmp_path / "events.jsonl").touch()
     assert judge("test", SCENARIOS["steady"], "host", tmp_path).status == "FAIL"
 

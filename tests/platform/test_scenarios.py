@@ -11,14 +11,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.timeout(TRIAL_S +
     "name",
     ["rolling", "single", "blue-green", "autoscale", "versions", "frozen", "reload", "restart", "upgrade", "django"],
 )
-def test_scenario_keeps_the_guarantees(name):
+def test_scenario_violates_no_guarantee(name):
     verdict = run(name)
     if verdict.skipped:
         pytest.skip(verdict.skipped)
     assert not verdict.findings, str(verdict)
 
 
-def test_checker_finds_faults_patched_into_the_product(tmp_path):
+def test_checker_finds_bugs_that_were_deliberately_injected_into_zhero(tmp_path):
     breakages = "SHOP_BREAK=lose_jobs,ignore_ids,ignore_limits,skip_drain"
     verdict = run("blue-green", platform="host", variables=[breakages], keep=tmp_path)
     if verdict.skipped:

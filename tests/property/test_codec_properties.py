@@ -103,13 +103,13 @@ def test_value_round_trips_with_its_types(value: Any) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
+def test_random_bytes_are_either_decoded_or_refused(data: bytes) -> None:
     decode_or_refuse(data)
 
 
 @given(VALUES, st.data())
 @search_settings(300)
-def test_damaged_bytes_decode_or_are_refused(value: Any, draw: st.DataObject) -> None:
+def test_damaged_bytes_are_either_decoded_or_refused(value: Any, draw: st.DataObject) -> None:
     data = bytearray(encode(value, "params"))
     for _ in range(draw.draw(st.integers(1, 3))):
         index = draw.draw(st.integers(0, max(0, len(data) - 1)))

@@ -209,7 +209,7 @@ def shard_with_occurrence(primary: Incarnation, number: int, state: str) -> Shar
 
 
 @given(occurrences, occurrences)
-def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
+def test_unstarted_occurrence_is_dropped_if_the_other_schedule_is_further_ahead(
     first: tuple[int, str], second: tuple[int, str]
 ) -> None:
     (number, state), behind = max(first, second), min(first, second)
@@ -226,7 +226,7 @@ def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
             assert shard.schedules["tick"].running == (live_jobs or [NO_JOB])[0]
 
 
-def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
+def test_outdated_occurrence_is_dropped_when_its_worker_returns_it_unstarted() -> None:
     log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
@@ -278,7 +278,7 @@ def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
+def test_job_retried_on_the_other_side_remains_unfinished_after_the_merge(keyed: bool) -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail", result_ttl_ms=0), [(IDS[0], b"")], 1_000, keyed=keyed))
     other = copy_of(one.shard, B)
@@ -307,7 +307,7 @@ def test_dead_letter_retried_on_either_side_runs_again(retried: str, is_assigned
     assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
-def test_dead_letter_wins_over_a_stale_assignment() -> None:
+def test_merge_prefers_a_dead_letter_to_an_outdated_assignment() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
     one.append(Assigned([IDS[0]], C))
@@ -321,7 +321,7 @@ def test_dead_letter_wins_over_a_stale_assignment() -> None:
         assert into.shard.state(IDS[0]) is JobState.DEAD
 
 
-def test_broadcast_split_on_the_other_side_keeps_its_child_jobs() -> None:
+def test_broadcast_started_on_the_other_side_keeps_its_child_jobs() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)

@@ -100,13 +100,13 @@ def assert_round_trips(frame: Frame) -> None:
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_random_bytes_decode_or_are_refused(data: bytes, headed: bool) -> None:
+def test_random_bytes_are_either_decoded_or_refused(data: bytes, headed: bool) -> None:
     decode_or_refuse(HEADER + data if headed else data)
 
 
 @given(FRAMES, st.data())
 @search_settings(300)
-def test_damaged_bytes_decode_or_are_refused(frame: Frame, draw: st.DataObject) -> None:
+def test_damaged_bytes_are_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:
     data = bytearray(wire.encode(frame, TAG))
     for _ in range(draw.draw(st.integers(1, 3))):
         index = draw.draw(st.integers(0, max(0, len(data) - 1)))
@@ -124,7 +124,7 @@ def test_damaged_bytes_decode_or_are_refused(frame: Frame, draw: st.DataObject) 
 
 @given(FRAMES, st.data())
 @search_settings(300)
-def test_frame_with_an_arbitrary_field_decodes_or_is_refused(frame: Frame, draw: st.DataObject) -> None:
+def test_frame_with_an_arbitrary_field_is_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:
     """Well-formed msgpack of the wrong shape exercises the type and length checks."""
     fields = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
     inner = fields

@@ -249,7 +249,7 @@ def find_violation(seed: int, scenario: Scenario) -> str:
     return ""
 
 
-def test_occurrence_may_repeat_when_its_unreplicated_primary_dies() -> None:
+def test_occurrence_may_repeat_when_a_primary_without_backups_dies() -> None:
     """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
     slow_network = replace(
         ROUGH,
@@ -274,7 +274,7 @@ def test_correct_cluster_passes_the_checkers(scenario: Scenario) -> None:
         Simulation(seed, scenario=scenario).run()
 
 
-def test_loss_is_exempt_if_primary_dies_right_after_joining() -> None:
+def test_checker_allows_job_loss_if_the_primary_dies_right_after_joining() -> None:
     simulation = Simulation(0, generates_load=False, scenario=Scenario(nodes=2, hosts=2))
     for address in simulation.addresses:
         address.seeds = []

@@ -23,7 +23,7 @@ def test_cron_seed_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
-def test_seeds_cover_both_run_and_skipped_cron_times() -> None:
+def test_seeds_cover_both_executed_and_skipped_cron_occurrences() -> None:
     coverage: Counter[str] = Counter()
     for seed in SEEDS:
         coverage.update(seed_result(seed).coverage)

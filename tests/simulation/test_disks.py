@@ -33,7 +33,7 @@ def test_seed_with_disks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
-def test_seeds_cover_the_disk_situations() -> None:
+def test_seeds_cover_every_common_disk_situation() -> None:
     summary = SeedSummary()
     for seed in (*SEEDS, *REGRESSION_SEEDS):
         summary.add(seed_result(seed))
@@ -57,7 +57,7 @@ def first_violation(seeds: range) -> str:
     return ""
 
 
-def test_blackouts_alone_violate_no_invariant() -> None:
+def test_killing_all_nodes_at_once_violates_no_invariant() -> None:
     assert first_violation(range(2)) == ""
 
 
@@ -73,7 +73,7 @@ def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch)
     assert first_violation(range(2)) != ""
 
 
-def test_failing_disk_loses_no_data_while_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulated_disk_loses_data_only_when_no_node_is_using_it(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(0, generates_load=False, disks=DiskScenario(outages={"failing sync": 1}))
     address, lose = simulation.addresses[0], SimDisk.lose_unsynced
     assert address.disk is not None

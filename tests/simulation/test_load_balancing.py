@@ -112,7 +112,7 @@ def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
     assert flow_control_counts[1] <= flow_control_counts[0] + 20
 
 
-def test_delayed_job_needs_one_request_to_the_owner() -> None:
+def test_delayed_job_needs_one_request_to_the_delayed_queue_owner() -> None:
     cluster = form_cluster("a", "b", "c")
     caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     take_message_counts(cluster)
@@ -154,7 +154,7 @@ def test_creating_an_occurrence_needs_no_extra_message() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("at_once", [True, False])
-def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
+def test_three_equal_members_each_run_about_a_third_of_the_jobs(at_once: bool, seed: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     rng = Random(seed)
     producer = cluster.peers[rng.choice("abc")]
@@ -168,14 +168,14 @@ def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
     assert all(75 <= shares[name] <= 126 for name in "abc"), shares
 
 
-def test_single_periodic_task_rotates_between_members() -> None:
+def test_members_take_turns_running_a_single_periodic_task() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     while len(cluster.started_runs) < 30:
         cluster.run(1_000)
     assert len({item.peer for item in cluster.started_runs}) >= 2
 
 
-def test_flood_does_not_delay_other_jobs_beyond_200_ms() -> None:
+def test_flood_of_jobs_delays_other_jobs_by_at_most_200_ms() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10, specs=(URGENT,))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -218,7 +218,7 @@ def test_new_members_share_a_backlog_evenly() -> None:
 
 
 @pytest.mark.parametrize("seed", range(DRAWS))
-def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None:
+def test_broadcast_finishes_although_members_die_stall_and_join(seed: int) -> None:
     rng = Random(seed)
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=100)
     victim, blocked, caller = rng.sample("abcde", 3)

@@ -31,7 +31,7 @@ def start_with_newer_replicas() -> Simulation:
     )
 
 
-def test_primaries_waiting_for_each_other_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_primaries_that_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
     )
@@ -40,7 +40,7 @@ def test_primaries_waiting_for_each_other_are_detected(monkeypatch: pytest.Monke
         simulation.run_until(30_000_000)
 
 
-def test_primaries_recover_from_each_others_newer_replicas() -> None:
+def test_two_primaries_recover_when_each_holds_a_newer_replica_of_the_other() -> None:
     simulation = start_with_newer_replicas()
     simulation.run_until(30_000_000)
     assert [node.engine.shards.jobs_count for node in simulation.live_nodes] == [3, 3]

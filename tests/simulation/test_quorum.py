@@ -30,7 +30,7 @@ def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.Monk
     assert any("the quorum is" in run_seed(seed).violation for seed in PARTITION_SEEDS)
 
 
-def test_low_seeds_never_use_majority_mode() -> None:
+def test_seeds_below_the_threshold_never_use_majority_mode() -> None:
     options, scenario = Simulation(MAJORITY_FIRST_SEED - 1).options, Scenario(nodes=5)
     for seed in range(200):
         assert draw_majority_mode(seed, options, scenario) == (options, scenario)

@@ -85,7 +85,7 @@ def test_repeated_enqueue_is_accepted_after_its_task_is_removed() -> None:
     simulation.check_liveness()
 
 
-def test_task_restarted_during_an_occurrence_continues_after_it() -> None:
+def test_periodic_task_continues_if_it_is_restarted_while_an_occurrence_runs() -> None:
     simulation = simulation_with(PERIODIC)
     wait(simulation, 1100)
     assert ask(simulation, StopTask("every")) == ActionResult(True)
@@ -108,7 +108,7 @@ def test_broadcasts_and_ordinary_jobs_share_one_slot_fairly(first: str) -> None:
     assert [run.header.task for run in starts(simulation)][1:41].count(second) >= 9
 
 
-def test_middle_priority_is_not_starved_by_high_and_low_floods() -> None:
+def test_medium_priority_job_is_not_starved_by_floods_at_other_priorities() -> None:
     simulation = simulation_with(QUICK)
     for priority in (50, -50):
         ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 300), priority=priority))
@@ -117,7 +117,7 @@ def test_middle_priority_is_not_starved_by_high_and_low_floods() -> None:
     assert [run.header.priority for run in starts(simulation)].index(0) < 50
 
 
-def test_replica_revives_dead_letter_after_its_id_expired() -> None:
+def test_dead_letter_can_be_retried_after_its_custom_id_has_expired() -> None:
     simulation = simulation_with(DYING, limits=Limits(id_ttl_ms=1000))
     job = keyed_id("dying", "order-1")
     ask(simulation, Enqueue("dying", [(job, PARAMS)], keyed=True))

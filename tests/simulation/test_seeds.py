@@ -34,7 +34,7 @@ def test_seed_violates_no_invariant(seed: int) -> None:
 
 
 @pytest.mark.xfail(reason="a paused node accepts an outdated handoff: see docs/internals/faults.md", strict=True)
-def test_handoff_to_a_paused_node_repeats_no_at_most_once_job() -> None:
+def test_handoff_to_a_stalled_node_never_repeats_an_at_most_once_job() -> None:
     assert seed_result(1381).violation == ""
 
 
@@ -53,7 +53,7 @@ def test_simulations_run_long_enough_and_create_enough_jobs() -> None:
     assert sum(busy) >= 200 * len(busy)
 
 
-def test_fifty_simultaneous_nodes_agree_within_five_seconds() -> None:
+def test_fifty_nodes_started_together_agree_on_membership_within_five_seconds() -> None:
     simulation = Simulation(0, generates_load=False, scenario=Scenario(nodes=50, hosts=10))
     simulation.start()
     simulation.run_until(5_000_000)
@@ -96,7 +96,7 @@ def test_passing_seeds_exit_with_code_zero(capsys: pytest.CaptureFixture[str]) -
     assert "1 seeds, 0 failed" in capsys.readouterr().out
 
 
-def test_failed_flag_reruns_the_recorded_seeds(
+def test_failed_option_reruns_the_seeds_that_failed_in_the_past(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,), "all": (3,)})
@@ -108,7 +108,7 @@ def test_failed_flag_reruns_the_recorded_seeds(
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
 
-def test_soak_flag_runs_seeds_until_time_is_up(
+def test_soak_option_runs_seeds_until_the_time_limit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "BATCH_SEEDS", 1)
@@ -116,7 +116,7 @@ def test_soak_flag_runs_seeds_until_time_is_up(
     assert capsys.readouterr().out.startswith("from 3: 1 seeds, 0 failed")
 
 
-def test_coverage_gap_fails_a_large_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_simulation_fails_if_an_expected_situation_never_occurred(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.sim.runner.COVERAGE_MIN_SEEDS", 1)
     summary = SeedSummary()
     summary.add(SeedResult(seed=1))

@@ -102,7 +102,9 @@ def test_immediate_job_continues_the_trace() -> None:
         lambda node: send_receipt.enqueue_many([{"order": 17}, {"order": 18}]),
     ],
 )
-def test_delayed_or_batched_job_links_to_the_trace(work: Callable[[TestNode], Awaitable[Any]]) -> None:
+def test_delayed_or_batched_job_starts_a_new_trace_linked_to_the_caller(
+    work: Callable[[TestNode], Awaitable[Any]],
+) -> None:
     spans = spans_of(work)
     (sent,) = spans["enqueue send_receipt"]
     for run_span in spans["process send_receipt"]:
@@ -111,7 +113,7 @@ def test_delayed_or_batched_job_links_to_the_trace(work: Callable[[TestNode], Aw
         assert [link.context.span_id for link in run_span.links] == [sent.get_span_context().span_id]
 
 
-def test_error_is_recorded_and_retry_links_to_the_trace() -> None:
+def test_error_is_recorded_and_the_retry_starts_a_linked_trace() -> None:
     first, second = spans_of(lambda node: flaky.enqueue())["process flaky"]
     assert first.status.status_code is trace.StatusCode.ERROR
     assert (first.attributes or {})["error.type"] == "builtins.ConnectionError"
@@ -119,7 +121,7 @@ def test_error_is_recorded_and_retry_links_to_the_trace() -> None:
     assert (second.parent, len(second.links), second.status.is_ok) == (None, 1, True)
 
 
-def test_discard_is_not_an_error() -> None:
+def test_discarded_job_is_not_reported_as_an_error() -> None:
     (run_span,) = spans_of(lambda node: gives_up.enqueue())["process gives_up"]
     assert run_span.status.is_ok
     assert not run_span.events
@@ -142,7 +144,7 @@ class Padding(zhero.Middleware):
         return super().enqueue(context)
 
 
-def test_oversized_baggage_is_trimmed_to_whole_members() -> None:
+def test_oversized_baggage_is_trimmed_by_dropping_whole_entries() -> None:
     sent = {f"key{number}": "a" * 240 for number in range(20)} | {"tenant": "7"}
 
     async def main() -> dict[str, object]:
@@ -168,7 +170,7 @@ def slow_thread() -> None:
 
 
 @pytest.mark.parametrize("task", [slow_coroutine, slow_thread])
-def test_timeout_is_an_error(task: Any) -> None:
+def test_job_timeout_is_recorded_as_an_error(task: Any) -> None:
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
 
@@ -185,7 +187,7 @@ def test_timeout_is_an_error(task: Any) -> None:
     assert span.attributes["error.type"].endswith(".JobTimedOut")
 
 
-def test_metrics_count_enqueues_and_runs() -> None:
+def test_metrics_count_enqueued_and_executed_jobs() -> None:
     reader = InMemoryMetricReader()
 
     async def main() -> None:

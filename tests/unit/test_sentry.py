@@ -92,7 +92,7 @@ def test_error_is_reported_once_with_its_job_and_trace() -> None:
         assert [item["message"] for item in event["breadcrumbs"]["values"]] == [f"charges {order}"]
 
 
-def test_discard_is_not_an_error() -> None:
+def test_discarded_job_is_not_reported_as_an_error() -> None:
     async def main() -> None:
         async with TestNode([gives_up], middleware=[Sentry()]) as node:
             await gives_up.enqueue()
@@ -169,7 +169,7 @@ def test_poisoned_and_lost_jobs_are_reported_once() -> None:
     assert reported() == ["Poisoned", "JobLost"]
 
 
-def test_other_error_logs_remain_events() -> None:
+def test_errors_unrelated_to_jobs_are_still_sent_to_sentry() -> None:
     Sentry()
     EventLogger(LOG).log(DiskFailed("disk on fire"))
     (event,) = EVENTS
@@ -210,7 +210,9 @@ async def sweep() -> None:
     ],
 )
 @pytest.mark.parametrize("monitors", [True, False])
-def test_periodic_run_checks_in(task: Any, status: str, config: dict[str, Any], monitors: bool) -> None:
+def test_periodic_task_reports_its_runs_to_a_sentry_monitor(
+    task: Any, status: str, config: dict[str, Any], monitors: bool
+) -> None:
     async def main() -> None:
         async with TestNode([task], middleware=[Sentry(monitors=monitors)]) as node:
             await node.advance(301)
@@ -227,7 +229,7 @@ async def five() -> int:
 
 
 @pytest.mark.parametrize("monitors", [True, False])
-def test_runtime_schedule_checks_in_under_its_own_name(monitors: bool) -> None:
+def test_schedule_created_at_runtime_has_a_monitor_with_its_own_name(monitors: bool) -> None:
     async def main() -> None:
         async with TestNode([five], middleware=[Sentry(monitors=monitors)]) as node:
             await node.plan("Sync Acme", five, frequency=300_000)

@@ -109,7 +109,7 @@ def node_with_result(outcome: Outcome, parts: list[ChildResult] | None = None) -
     return node
 
 
-def test_enqueue_wait_prints_the_result_as_json(capsys: Capture) -> None:
+def test_enqueue_with_the_wait_option_prints_the_result_as_json(capsys: Capture) -> None:
     value = {"at": datetime(2030, 1, 1, tzinfo=UTC), "raw": b"x", "n": [1, None]}
     succeeded, _ = run_command(
         node_with_result(Outcome(Status.SUCCEEDED, codec.encode(value, "result"))), "enqueue", "add", "--wait"
@@ -118,14 +118,14 @@ def test_enqueue_wait_prints_the_result_as_json(capsys: Capture) -> None:
     assert json.loads(capsys.readouterr().out) == {"at": "2030-01-01T00:00:00+00:00", "raw": "b'x'", "n": [1, None]}
 
 
-def test_enqueue_wait_raises_when_the_job_fails() -> None:
+def test_enqueue_with_the_wait_option_raises_when_the_job_fails() -> None:
     failure = Failure("ValueError", "no", "Traceback")
     with pytest.raises(JobFailed, match="add failed: ValueError: no"):
         run_command(node_with_result(Outcome(Status.FAILED, b"", failure)), "enqueue", "add", "--wait")
 
 
 @pytest.mark.parametrize("status", [Status.SUCCEEDED, Status.FAILED])
-def test_enqueue_wait_prints_broadcast_outcome_per_member(status: Status, capsys: Capture) -> None:
+def test_enqueue_with_the_wait_option_prints_each_members_broadcast_outcome(status: Status, capsys: Capture) -> None:
     is_success = status is Status.SUCCEEDED
     outcome = (
         Outcome(status, codec.encode(1, "result")) if is_success else Outcome(status, b"", Failure("ValueError", "no"))
@@ -182,7 +182,7 @@ def node_with_status(status: ClusterStatus) -> Callable[[Any], Answer]:
     return lambda call: status if isinstance(call, GetStatus) else JobList([], 0)
 
 
-def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
+def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys: Capture) -> None:
     by_cron = [
         ScheduleInfo(
             "report", CRON_FREQUENCY_MS, 7, 7_200_000, False, "0 9 * * mon-fri Europe/Berlin", 1_800_000_000_000
@@ -206,7 +206,7 @@ def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
     assert "there are no schedules" in capsys.readouterr().err
 
 
-def test_status_prints_a_one_line_summary(capsys: Capture) -> None:
+def test_status_command_prints_a_one_line_summary(capsys: Capture) -> None:
     run_command(lambda call: STATUS, "status")
     captured = capsys.readouterr()
     assert captured.out == "cluster fake: 1 member, 2 jobs running, 3 waiting, 1 scheduled, 4 failed\n"
@@ -223,14 +223,14 @@ def test_status_prints_a_one_line_summary(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize("jobs", [0, 3])
-def test_status_reports_under_replicated_jobs(jobs: int, capsys: Capture) -> None:
+def test_status_command_reports_under_replicated_jobs(jobs: int, capsys: Capture) -> None:
     members = [replace(member, degraded=jobs) for member in STATUS.members[:1]]
     run_command(lambda call: replace(STATUS, members=members), "status")
     captured = f"{jobs} jobs under-replicated" in capsys.readouterr().err
     assert captured == (jobs > 0)
 
 
-def test_status_and_members_print_json(capsys: Capture) -> None:
+def test_status_and_members_commands_can_print_json(capsys: Capture) -> None:
     run_command(lambda call: STATUS, "status", "--json")
     status = json.loads(capsys.readouterr().out)
     assert (status["cluster"], status["dead"], status["missing"]) == ("fake", 4, ["gone"])
@@ -241,7 +241,7 @@ def test_status_and_members_print_json(capsys: Capture) -> None:
     assert (header.split()[0], row.split()[0]) == ("MEMBER", "web-1")
 
 
-def test_members_shows_states_and_unreachable_members(capsys: Capture) -> None:
+def test_members_command_shows_member_states_and_names_unreachable_members(capsys: Capture) -> None:
     lagging_member = replace(MEMBER, name="web-2", incarnation=Incarnation(INCARNATION.node, 2, 0))
     cluster_status = replace(
         STATUS,
@@ -289,7 +289,7 @@ def nested(levels: int) -> list[Any]:
     return value
 
 
-def test_jobs_lists_the_jobs_of_a_task(capsys: Capture) -> None:
+def test_jobs_command_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     def node(call: Any) -> Answer:
         return JobList([job_info({"a": 1})], 1)
 
@@ -304,7 +304,7 @@ def test_jobs_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     assert (printed["id"], printed["params"]) == (format_job_id(JobId(5)), {"a": 1})
 
 
-def test_jobs_table_is_limited_and_reports_the_total(capsys: Capture) -> None:
+def test_jobs_command_limits_its_rows_and_reports_the_total(capsys: Capture) -> None:
     jobs = [replace(job_info({}), job=JobId(number)) for number in range(1, 4)]
     run_command(lambda call: JobList(jobs[: call.limit], 1234), "jobs", "--limit", "2")
     captured = capsys.readouterr()
@@ -315,7 +315,7 @@ def test_jobs_table_is_limited_and_reports_the_total(capsys: Capture) -> None:
     assert len(json.loads(capsys.readouterr().out)) == 3
 
 
-def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
+def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     outcome = Outcome(Status.TIMED_OUT, b"", Failure("JobTimedOut", "after 5 s", "Traceback:\n  line 7\x1b[2J"))
     dead = replace(job_info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
     succeeded, client = run_command(lambda call: JobList([dead], 1), "job", "order-17")
@@ -337,7 +337,7 @@ def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize("status", [Status.SUCCEEDED, Status.CANCELLED])
-def test_job_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture) -> None:
+def test_job_command_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture) -> None:
     def node(call: Any) -> Answer:
         if isinstance(call, FindJob):
             return Refused(Refusal.UNKNOWN_JOB, JOB_ID)
@@ -354,7 +354,9 @@ def test_job_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture
     ("command", "call", "message"),
     [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")],
 )
-def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], message: str, capsys: Capture) -> None:
+def test_all_option_retries_or_discards_every_failed_job_of_a_task(
+    command: str, call: type[Call], message: str, capsys: Capture
+) -> None:
     failed_jobs = [
         replace(job_info({}, JobState.DEAD), job=JobId(number), ended_at_ms=number) for number in range(250, 0, -1)
     ]
@@ -375,14 +377,14 @@ def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], mes
     assert capsys.readouterr().out.startswith("249 jobs of add ")
 
 
-def test_jobs_marks_a_doubtful_job(capsys: Capture) -> None:
+def test_jobs_command_marks_a_job_that_may_already_have_started(capsys: Capture) -> None:
     run_command(lambda call: JobList([job_info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
     _, row = capsys.readouterr().out.splitlines()
     assert row.split()[:3] == [format_job_id(JobId(5)), "add", "doubtful"]
 
 
 @pytest.mark.parametrize("value", [10**5_000, {10**5_000: [10**5_000]}, {10**5_000}, nested(800)], ids=type)
-def test_jobs_lists_arguments_that_have_no_repr(value: Any, capsys: Capture) -> None:
+def test_jobs_command_lists_jobs_whose_arguments_cannot_be_printed(value: Any, capsys: Capture) -> None:
     for options in ([], ["--json"]):
         succeeded, _ = run_command(
             lambda call: JobList([job_info({"a": value}), job_info({"a": 1})], 2), "jobs", *options
@@ -391,7 +393,7 @@ def test_jobs_lists_arguments_that_have_no_repr(value: Any, capsys: Capture) -> 
         assert "add" in capsys.readouterr().out
 
 
-def test_failed_prints_each_error_on_one_line(capsys: Capture) -> None:
+def test_failed_command_prints_each_error_on_one_line(capsys: Capture) -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("ValueError", "one\ntwo\x1b[31m"))
     succeeded, client = run_command(lambda call: JobList([job_info({}, JobState.DEAD, outcome)], 1), "failed")
     assert succeeded
@@ -400,14 +402,14 @@ def test_failed_prints_each_error_on_one_line(capsys: Capture) -> None:
     assert r"ValueError: one\ntwo\x1b[31m" in row
 
 
-def test_empty_job_list_prints_header_or_empty_json(capsys: Capture) -> None:
+def test_empty_job_list_is_printed_as_a_header_or_empty_json(capsys: Capture) -> None:
     run_command(lambda call: JobList([], 0), "jobs")
     assert len(capsys.readouterr().out.splitlines()) == 1
     run_command(lambda call: JobList([], 0), "jobs", "--json")
     assert json.loads(capsys.readouterr().out) == []
 
 
-def test_stats_shows_counters_by_task_and_in_total(capsys: Capture) -> None:
+def test_stats_command_shows_counters_by_task_and_in_total(capsys: Capture) -> None:
     stats = Stats({"started": 3, "dead": 1}, {"b": {"started": 2, "dead": 1}, "a": {"started": 1, "dead": 0}})
     succeeded, client = run_command(lambda call: stats, "stats")
     assert succeeded
@@ -431,7 +433,7 @@ def test_unreachable_members_are_reported_on_stderr(command: str, options: list[
     [("cancel", JOB_ID, CancelJob(JobId(int(JOB_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
 )
 @pytest.mark.parametrize("had_effect", [True, False])
-def test_action_without_effect_is_reported(
+def test_command_that_had_no_effect_reports_this_on_stderr(
     command: str, target: str, call: Call, had_effect: bool, capsys: Capture
 ) -> None:
     succeeded, client = run_command(lambda call: ActionResult(had_effect), command, target)
@@ -443,7 +445,7 @@ def test_action_without_effect_is_reported(
 
 
 @pytest.mark.parametrize(("duration", "for_ms"), [("90", 90_000), ("1.5h", 5_400_000), ("2d", 172_800_000)])
-def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
+def test_pause_command_sends_its_filter_and_duration_and_names_unreachable_members(
     duration: str, for_ms: int, capsys: Capture
 ) -> None:
     succeeded, client = run_command(

@@ -90,12 +90,12 @@ def test_healthy_setup_has_only_ok_findings() -> None:
     )
 
 
-def test_readable_secret_file_is_a_warning() -> None:
+def test_doctor_warns_if_other_users_can_read_the_secret_file() -> None:
     item = finding_for("secret", observations(secret_warning="secret_file s can be read by others (mode 644)"))
     assert (item.level, "chmod 600" in item.advice) == ("warning", True)
 
 
-def test_overall_level_is_the_most_severe() -> None:
+def test_overall_level_is_the_level_of_the_most_severe_finding() -> None:
     ok, warning, problem = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
     assert [worst_level(observed) for observed in ([], [ok], [ok, warning], [warning, problem, ok])] == [
         "ok",
@@ -126,13 +126,13 @@ def test_minimum_versions_match_pyproject() -> None:
         ("python", "3.13.0rc1", "ok"),
     ],
 )
-def test_outdated_library_is_a_problem(name: str, version: str, level: str) -> None:
+def test_outdated_library_is_reported_as_a_problem(name: str, version: str, level: str) -> None:
     result = finding_for("versions", observations(versions={**VERSIONS, name: version}))
     assert result.level == level
     assert (name in result.advice) is (level != "ok")
 
 
-def test_invalid_settings_skip_dependent_checks() -> None:
+def test_checks_that_need_settings_are_skipped_if_the_settings_are_invalid() -> None:
     findings = evaluate(Observations(VERSIONS, 4096, "workers = 'x' (ZHERO_WORKERS): must be a whole number"))
     assert [(item.what, item.level) for item in findings] == [
         ("versions", "ok"),
@@ -196,7 +196,7 @@ def test_journal_check_uses_the_data_directory(project: Path) -> None:
     assert explicit_disk.path == str(project / "own")
 
 
-def test_stale_entry_is_reported_once_as_a_warning() -> None:
+def test_runtime_entry_of_a_dead_node_produces_a_single_warning() -> None:
     entries = LocalEntry(entry("web-9"), ONE, is_running=False)
     observed = observations(entries=(entries,), results={ONE: REFUSED})
     assert isinstance(observed.setup, SetupState)
@@ -215,13 +215,13 @@ def test_stale_entry_is_reported_once_as_a_warning() -> None:
         (False, {}),  # The endpoint was not probed.
     ],
 )
-def test_entry_of_a_possibly_live_node_is_not_stale(is_running: bool, answers: dict[str, NodeProbe]) -> None:
+def test_runtime_entry_is_not_stale_if_its_node_may_be_alive(is_running: bool, answers: dict[str, NodeProbe]) -> None:
     observed = observations(entries=(LocalEntry(entry("web-9"), ONE, is_running),), results=answers)
     assert isinstance(observed.setup, SetupState)
     assert stale_entries(observed.setup) == []
 
 
-def test_invalid_runtime_file_is_a_warning() -> None:
+def test_invalid_runtime_file_produces_a_warning() -> None:
     result = finding_for("runtime file", observations(unreadable=("/run/zhero/garden/x.json",)))
     assert result.level == "warning"
     assert "x.json" in result.found
@@ -250,7 +250,9 @@ def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
         ({"bind": "tcp://0.0.0.0:0", "insecure": True}, True, "ok"),
     ],
 )
-def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], is_remote: bool, level: str) -> None:
+def test_binding_to_loopback_with_a_remote_seed_is_reported_as_a_problem(
+    settings: dict[str, Any], is_remote: bool, level: str
+) -> None:
     assert (
         finding_for("bind", observations(settings=settings, seeds=(SeedState(REMOTE, (REMOTE,), is_remote),))).level
         == level
@@ -270,7 +272,7 @@ def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], i
         (SeedState("tcp://web:7040"), {}, "problem", "no address"),
     ],
 )
-def test_seed_level_depends_on_which_addresses_respond(
+def test_severity_of_a_seed_finding_depends_on_which_addresses_respond(
     seed: SeedState, answers: dict[str, NodeProbe], level: str, word: str
 ) -> None:
     result = finding_for(f"seed {seed.name}", observations(seeds=(seed,), results=answers))
@@ -279,7 +281,7 @@ def test_seed_level_depends_on_which_addresses_respond(
     assert bool(result.advice) is (level != "ok")
 
 
-def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
+def test_advice_for_a_seed_differs_between_a_refusal_and_a_timeout() -> None:
     for answer, word in ((REFUSED, "start a node"), (NodeProbe("does not answer"), "cluster garden")):
         assert (
             word
@@ -309,7 +311,7 @@ def test_responding_node_is_checked_for_version_and_clock(
         assert word in f"{result.found} {result.advice}"
 
 
-def test_node_that_reports_no_time_gets_no_clock_finding() -> None:
+def test_clock_is_not_checked_if_the_node_reports_no_time() -> None:
     assert "clock" not in finding_for("node web-1", observations(results={ONE: replace(WEB_1, ahead_ms=None)})).found
 
 
@@ -393,7 +395,9 @@ def test_invalid_option_is_a_usage_error(capsys: Capture) -> None:
     assert "join = ['bogus']" in capsys.readouterr().err
 
 
-def test_invalid_variable_or_file_is_a_problem(project: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_invalid_environment_variable_or_settings_file_is_reported_as_a_problem(
+    project: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     monkeypatch.setenv("ZHERO_WORKRES", "3")
     code, result = doctor(capsys)
     assert (code, result["settings"]["level"]) == (1, "problem")
@@ -406,7 +410,9 @@ def test_invalid_variable_or_file_is_a_problem(project: Path, monkeypatch: pytes
 
 
 @pytest.mark.skipif(os.name == "nt", reason="needs POSIX file modes")
-def test_shared_runtime_directory_is_a_problem(own_runtime_dir: Path, capsys: Capture) -> None:
+def test_runtime_directory_accessible_to_others_is_reported_as_a_problem(
+    own_runtime_dir: Path, capsys: Capture
+) -> None:
     own_runtime_dir.chmod(0o755)
     code, result = doctor(capsys)
     assert (code, result["runtime directory"]["level"]) == (1, "problem")
@@ -417,7 +423,7 @@ def test_shared_runtime_directory_is_a_problem(own_runtime_dir: Path, capsys: Ca
     assert doctor(capsys)[0] == 1
 
 
-def test_file_in_place_of_runtime_directory_is_a_problem(
+def test_runtime_directory_that_is_a_file_is_reported_as_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     (tmp_path / "file").touch()
@@ -428,7 +434,7 @@ def test_file_in_place_of_runtime_directory_is_a_problem(
 
 
 @pytest.mark.parametrize("offset", [0, 1])
-def test_busy_main_or_heartbeat_port_is_a_problem(
+def test_busy_main_or_heartbeat_port_is_reported_as_a_problem(
     offset: int, port: int, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv("ZHERO_BIND", f"tcp://127.0.0.1:{port - offset}")
@@ -437,14 +443,16 @@ def test_busy_main_or_heartbeat_port_is_a_problem(
     assert "in use" in result["bind"]["found"]
 
 
-def test_binding_another_hosts_address_is_a_problem(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_bind_address_of_another_host_is_reported_as_a_problem(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     monkeypatch.setenv("ZHERO_BIND", "tcp://192.0.2.1:7040")
     monkeypatch.setenv("ZHERO_INSECURE", "1")
     code, result = doctor(capsys)
     assert (code, result["bind"]["level"]) == (1, "problem")
 
 
-def test_fix_removes_a_stale_entry(own_runtime_dir: Path, capsys: Capture) -> None:
+def test_fix_option_removes_the_runtime_entry_of_a_dead_node(own_runtime_dir: Path, capsys: Capture) -> None:
     directory = Directory(runtime_dir(), "garden")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))  # A bound socket that does not listen refuses connections.
@@ -457,7 +465,9 @@ def test_fix_removes_a_stale_entry(own_runtime_dir: Path, capsys: Capture) -> No
     assert directory.entries() == []
 
 
-def test_refused_and_unresolvable_seeds_are_problems(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_seeds_that_refuse_connections_or_do_not_resolve_are_reported_as_problems(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     real_getaddrinfo = socket.getaddrinfo
 
     def resolve_only_loopback(host: str, *args: Any, **options: Any) -> Any:

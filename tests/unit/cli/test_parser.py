@@ -19,7 +19,7 @@ def parse(*argv: str) -> argparse.Namespace:
     return build_parser("0").parse_args(argv)
 
 
-def test_param_values_are_parsed_as_raw_text() -> None:
+def test_parser_keeps_parameter_values_as_raw_text() -> None:
     args = parse(
         "enqueue", "t", "-p", "a=1", "-p", "b=x y", "-p", 'c={"d":[1]}', "-p", "e=", "-p", "f=NaN", "-p", "g=a=b"
     )
@@ -31,7 +31,7 @@ def test_deeply_nested_param_value_stays_text() -> None:
     assert dict(parse("enqueue", "t", "-p", f"a={deep}").params) == {"a": deep}
 
 
-def test_time_without_offset_is_local() -> None:
+def test_time_without_a_utc_offset_is_read_as_local_time() -> None:
     at = datetime(2030, 1, 31, 12)
     assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00").run_at == at.astimezone()
     assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00Z").run_at == at.replace(tzinfo=UTC)

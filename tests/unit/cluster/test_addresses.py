@@ -53,7 +53,7 @@ def fake_getaddrinfo(known: dict[str, list[str]]) -> Callable[..., Awaitable[lis
 # --- public endpoints -------------------------------------------------------------------------------------------------
 
 
-def test_public_endpoints_default_to_the_bound_ones() -> None:
+def test_public_endpoints_default_to_the_bound_endpoints() -> None:
     assert public_endpoints("tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", None, []) == PublicEndpoints(
         "tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", False
     )
@@ -80,7 +80,7 @@ def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
         probe.bind((host, 0))  # only an address of this host can be bound
 
 
-def test_route_to_first_remote_seed_selects_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_public_address_is_chosen_by_the_route_to_the_first_remote_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     routed_hosts: list[str] = []
 
     def towards(host: str, family: socket.AddressFamily) -> str | None:
@@ -93,7 +93,7 @@ def test_route_to_first_remote_seed_selects_the_address(monkeypatch: pytest.Monk
     assert routed_hosts == ["10.0.0.7"]
 
 
-def test_interface_address_is_used_without_a_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interface_address_is_used_if_there_is_no_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first node of a multi-host cluster has no seeds, and its host may have no default route."""
     of_interfaces = {"lo": "127.0.0.1", "eth0": "169.254.7.7", "eth1": "10.0.0.3", "eth2": "10.1.0.3"}
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
@@ -163,7 +163,7 @@ def test_ip_address_needs_no_lookup(endpoint: str, expected: str) -> None:
 # --- probes -------------------------------------------------------------------------------------------------------
 
 
-def test_only_connection_refused_counts_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_reports_a_refusal_only_if_the_connection_is_actually_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         assert await is_refused(f"tcp://127.0.0.1:{free_port()}")
@@ -195,7 +195,7 @@ def test_zeromq_socket_answers_a_probe_immediately() -> None:
     asyncio.run(main())
 
 
-def test_listener_closing_during_a_probe_counts_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_reports_a_refusal_if_the_listener_closes_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         dying = socket.socket()
@@ -230,7 +230,7 @@ def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkey
     asyncio.run(main())
 
 
-def test_remote_address_is_never_bound_as_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_never_tries_to_bind_a_remote_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host with a shared virtual address may be allowed to bind addresses that it does not have."""
     bound_addresses: list[object] = []
     monkeypatch.setattr(socket.socket, "bind", lambda _, address: bound_addresses.append(address))
@@ -239,7 +239,7 @@ def test_remote_address_is_never_bound_as_a_test(monkeypatch: pytest.MonkeyPatch
     assert bound_addresses == []
 
 
-def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_endpoint_counts_as_unused_only_after_two_refused_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: list[bool] = []
 
     async def refuses(endpoint: str) -> bool:
@@ -258,7 +258,7 @@ def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.M
     asyncio.run(main())
 
 
-def test_bind_test_does_not_block_a_new_listener() -> None:
+def test_probing_a_port_by_binding_does_not_block_a_new_listener() -> None:
     port = free_port()
     with socket.socket() as looking, socket.socket() as listening:
         for sock in (looking, listening):
@@ -267,7 +267,7 @@ def test_bind_test_does_not_block_a_new_listener() -> None:
         listening.listen()
 
 
-def test_probes_of_silent_host_time_out_without_leaks() -> None:
+def test_probes_of_an_unresponsive_host_time_out_without_leaking_descriptors() -> None:
     async def main() -> None:
         with socket.socket() as full:
             full.bind(("127.0.0.1", 0))
@@ -283,7 +283,7 @@ def test_probes_of_silent_host_time_out_without_leaks() -> None:
     asyncio.run(main())
 
 
-def test_name_is_refused_only_if_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_name_counts_as_refused_only_if_all_its_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(
             asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({"two": ["127.0.0.1", "127.0.0.2"], "none": []})

@@ -126,7 +126,7 @@ def test_read_only_directory_is_refused(tmp_path: Path) -> None:
 # --- entries ------------------------------------------------------------------------------------------------------
 
 
-def test_announced_entry_can_be_read_back(tmp_path: Path) -> None:
+def test_node_entry_can_be_written_and_read_back(tmp_path: Path) -> None:
     Directory(tmp_path, "shop-1").announce(ENTRY)
     assert Directory(tmp_path, "shop-1").entries() == [ENTRY]
 
@@ -149,7 +149,7 @@ def test_entry_file_has_expected_name_mode_and_contents(tmp_path: Path) -> None:
     }
 
 
-def test_announcing_again_replaces_the_entry(tmp_path: Path) -> None:
+def test_writing_a_node_entry_again_replaces_the_old_entry(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     directory.announce(replace(ENTRY, name="web-2"))
@@ -202,7 +202,7 @@ def test_clusters_have_separate_entries(tmp_path: Path) -> None:
     assert Directory(tmp_path, "bank").entries() == []
 
 
-def test_remove_stale_keeps_the_entry_of_a_later_start(tmp_path: Path) -> None:
+def test_removing_a_stale_entry_keeps_the_entry_of_the_restarted_node(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     later = replace(ENTRY, boot=ENTRY.boot + 1)
     directory.announce(later)
@@ -266,7 +266,7 @@ def test_invalid_entry_is_skipped(data: bytes, tmp_path: Path) -> None:
     assert directory.entries() == [ENTRY]
 
 
-def test_base_data_of_the_invalid_entries_is_valid(tmp_path: Path) -> None:
+def test_template_used_to_build_the_invalid_entries_is_itself_valid(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(9).hex()}.json").write_bytes(encoded())

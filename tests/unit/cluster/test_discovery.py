@@ -46,7 +46,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path, monkeypatch)
 
 
-def test_service_and_shell_share_entries_and_key(host: Host) -> None:
+def test_service_and_login_shell_share_node_entries_and_the_key(host: Host) -> None:
     service = host.service()
     secret = service.own_secret()
     service.announce(ENTRY)
@@ -105,7 +105,7 @@ def test_unusable_directory_is_skipped(host: Host) -> None:
         host.service().announce(OTHER)
 
 
-def test_key_in_use_comes_first_if_directories_differ(host: Host) -> None:
+def test_key_of_running_nodes_is_preferred_if_directories_have_different_keys(host: Host) -> None:
     """Processes that did not see each other may have created different keys."""
     session, temporary = host.shell().paths
     for path in (session, temporary):
@@ -118,6 +118,6 @@ def test_key_in_use_comes_first_if_directories_differ(host: Host) -> None:
     assert [(path / KEY_FILE).read_text().strip() for path in (session, temporary)] == [of_session, of_service]
 
 
-def test_configured_directory_is_the_only_one(host: Host, tmp_path: Path) -> None:
+def test_only_the_configured_directory_is_used_if_there_is_one(host: Host, tmp_path: Path) -> None:
     assert runtime_dirs(tmp_path / "own") == (tmp_path / "own",)
     assert LocalDiscovery("shop", tmp_path / "own").paths == (tmp_path / "own",)

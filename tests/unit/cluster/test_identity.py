@@ -37,7 +37,7 @@ def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
         make_key_file(tmp_path / "key")
 
 
-def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
+def test_identity_contains_its_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     own, other, third = (make_key_file(tmp_path / name) for name in "abc")
     (tmp_path / "allow").write_text(f"# web\n{own} web-1\n\n{other}\n")
     identity = read_identity(tmp_path / "a", (str(tmp_path / "allow"), third, third))
@@ -52,7 +52,7 @@ def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     assert set(keyring.allowed.values()) == set(keyring.marks)
 
 
-def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
+def test_node_id_is_accepted_only_with_the_key_it_was_derived_from(tmp_path: Path) -> None:
     own, other = (make_key_file(tmp_path / name) for name in "ab")
     one, two = (read_identity(tmp_path / name, (own, other)) for name in "ab")
     keyring = one.keyring()
@@ -136,7 +136,7 @@ def test_settings_accept_key_file_instead_of_a_secret(tmp_path: Path, monkeypatc
     assert resolve().identity == found.identity
 
 
-def test_journal_of_another_key_is_refused(tmp_path: Path) -> None:
+def test_journal_created_with_another_node_key_is_refused(tmp_path: Path) -> None:
     first = Journal(tmp_path, "shop", "process", 1, b"0123456789")
     assert first.node.startswith(b"0123456789")
     first.close()

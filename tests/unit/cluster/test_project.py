@@ -48,7 +48,7 @@ def cluster_in(folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
         (("shop_v1.9", "shop_v1.10"), "shop", "shop"),
     ],
 )
-def test_all_releases_of_a_project_share_one_cluster(
+def test_all_deployed_releases_of_a_project_share_one_cluster(
     releases: tuple[str, str], current: str | None, site: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root = tmp_path / "srv"
@@ -95,7 +95,9 @@ def test_symlinked_working_directory_gives_the_same_cluster(tmp_path: Path, monk
     assert cluster_in(tmp_path / "s", monkeypatch) == cluster_in(folder, monkeypatch) == cluster_name("shop", folder)
 
 
-def test_former_cluster_names_cover_all_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_former_cluster_names_are_listed_for_every_deployed_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))
     monkeypatch.chdir(new)
     project = find_project()
@@ -105,7 +107,7 @@ def test_former_cluster_names_cover_all_releases(tmp_path: Path, monkeypatch: py
     assert find_project().former_clusters("web") == ()  # its name has never changed
 
 
-def test_deleted_working_directory_is_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_working_directory_raises_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
@@ -133,7 +135,7 @@ def program(folder: Path, name: str = "main.py") -> Path:
     return folder / name
 
 
-def test_service_in_root_is_identified_by_its_main_file(tmp_path: Path) -> None:
+def test_service_started_in_the_root_directory_is_identified_by_its_main_file(tmp_path: Path) -> None:
     shop, blog = program(tmp_path / "shop"), program(tmp_path / "blog")
     assert cluster_of_program(shop) == (cluster_name("shop", shop.parent), False)
     assert cluster_of_program(blog) == (cluster_name("blog", blog.parent), False)
@@ -142,14 +144,14 @@ def test_service_in_root_is_identified_by_its_main_file(tmp_path: Path) -> None:
     )  # as when started from a shell in that directory
 
 
-def test_service_in_root_uses_project_above_its_main_file(tmp_path: Path) -> None:
+def test_service_started_in_the_root_directory_finds_the_project_above_its_script(tmp_path: Path) -> None:
     release(tmp_path, "shop")
     main, other = program(tmp_path / "shop" / "app"), program(tmp_path / "shop" / "app" / "jobs", "__main__.py")
     assert cluster_of_program(main) == cluster_of_program(other) == (cluster_name("shop", tmp_path / "shop"), False)
     assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path / "shop")) == cluster_of_program(main)
 
 
-def test_package_run_in_root_uses_its_parent_directory(tmp_path: Path) -> None:
+def test_package_started_in_the_root_directory_is_identified_by_its_parent_folder(tmp_path: Path) -> None:
     program(tmp_path / "app" / "jobs", "__main__.py")
     assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path)) == (
         cluster_name(tmp_path.name, tmp_path),
@@ -157,7 +159,7 @@ def test_package_run_in_root_uses_its_parent_directory(tmp_path: Path) -> None:
     )
 
 
-def test_command_in_root_is_identified_by_its_virtual_environment() -> None:
+def test_command_started_in_the_root_directory_is_identified_by_its_virtual_environment() -> None:
     """The main file of gunicorn or `zhero` is in a virtual environment, which is usually inside the project."""
     environment = Path(sys.prefix).resolve()
     expected = environment.parent if environment.name == ".venv" else environment
@@ -166,7 +168,7 @@ def test_command_in_root_is_identified_by_its_virtual_environment() -> None:
     assert name.endswith(cluster_name("", expected)[-8:])
 
 
-def test_name_of_unidentifiable_program_is_marked_as_guess(tmp_path: Path) -> None:
+def test_cluster_name_is_marked_as_guessed_if_the_program_cannot_be_identified(tmp_path: Path) -> None:
     name, is_guess = cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path)
     assert (name, is_guess) == (cluster_name(tmp_path.name, tmp_path), True)
     assert cluster_of_program(program(tmp_path), cwd=tmp_path) == (name, False)
@@ -174,5 +176,5 @@ def test_name_of_unidentifiable_program_is_marked_as_guess(tmp_path: Path) -> No
     assert cluster_of_program("-c", PRINT_CLUSTER, cwd=tmp_path) == (name, False)
 
 
-def test_find_project_returns_a_project() -> None:
+def test_project_lookup_returns_a_project_object() -> None:
     assert isinstance(find_project(), Project)

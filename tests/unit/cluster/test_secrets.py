@@ -79,7 +79,7 @@ def test_repr_hides_secrets() -> None:
     assert not [text for text in hidden if text in shown]
 
 
-def test_keyring_listens_with_first_secret_and_accepts_all() -> None:
+def test_keyring_listens_with_the_first_secret_and_accepts_every_secret() -> None:
     old, new = generate(), generate()
     both = keyring_of(Secret((new, old)), "shop")
     assert both.mark == keys_of(new, "shop").mark
@@ -99,7 +99,7 @@ def test_libzmq_without_curve_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) 
 # --- the key file -------------------------------------------------------------------------------------------------
 
 
-def test_key_file_is_created_once_and_private(tmp_path: Path) -> None:
+def test_key_file_is_created_once_with_private_permissions(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         secret = own_secret(tmp_path)

@@ -43,7 +43,7 @@ def seeds(directory: LocalDiscovery, join: Sequence[str] = (), boot: int = 5) ->
     return Seeds(join, directory, ME, boot, LOGGER, Random(1))
 
 
-def test_other_local_nodes_are_seeds(own_runtime_dir: Path) -> None:
+def test_other_nodes_on_this_host_are_used_as_seeds(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(0, "tcp://127.0.0.1:1"), entry(1, endpoint))
@@ -72,7 +72,9 @@ def test_known_members_are_not_probed(own_runtime_dir: Path) -> None:
     assert directory.entries() == []
 
 
-def test_probing_stops_at_first_batch_with_a_live_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probing_stops_at_the_first_batch_that_contains_a_live_node(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tried: list[str] = []
     alive = "tcp://127.0.0.1:3"
 
@@ -107,7 +109,7 @@ def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("is_older", [True, False])
-def test_first_refresh_ends_when_an_older_node_answers(
+def test_first_seed_refresh_returns_as_soon_as_an_older_node_responds(
     is_older: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow, alive = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
@@ -142,7 +144,7 @@ def test_join_setting_replaces_local_discovery(own_runtime_dir: Path) -> None:
         assert asyncio.run(named.refresh(())) == ["tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
 
 
-def test_seed_name_keeps_last_addresses_while_lookup_fails(
+def test_seed_keeps_its_last_known_addresses_while_dns_lookups_fail(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:

@@ -203,7 +203,7 @@ def test_natively_supported_type_needs_no_adapter(hint: Any) -> None:
     ],
     ids=str,
 )
-def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, value: Any) -> None:
+def test_plain_data_is_converted_to_the_annotated_type(hint: Any, given: Any, value: Any) -> None:
     assert round_trip(hint, given) == value
 
 
@@ -236,7 +236,7 @@ def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, valu
     ],
     ids=str,
 )
-def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, expected: str) -> None:
+def test_type_mismatch_error_includes_the_path_and_the_reason(hint: Any, value: Any, expected: str) -> None:
     with pytest.raises(AnnotationMismatch) as caught:
         round_trip(hint, value)
     begin, _, end = expected.partition(".*")
@@ -244,7 +244,7 @@ def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, expected: str
     assert end in caught.value.describe("params")
 
 
-def test_unresolvable_annotation_still_passes_plain_data() -> None:
+def test_plain_data_is_accepted_if_the_annotation_cannot_be_resolved() -> None:
     assert round_trip("Missing", [1]) == [1]
 
 

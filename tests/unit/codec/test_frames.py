@@ -487,12 +487,12 @@ def test_cluster_tag_is_eight_bytes_and_case_sensitive() -> None:
     assert TAG == wire.cluster_tag("garden") != wire.cluster_tag("Garden")
 
 
-def test_frame_of_another_cluster_raises_wire_cluster() -> None:
+def test_frame_from_another_cluster_raises_a_cluster_mismatch_error() -> None:
     with pytest.raises(wire.WireCluster):
         wire.decode(wire.encode(HELLO, wire.cluster_tag("orchard")), TAG)
 
 
-def test_frame_of_another_version_raises_wire_version() -> None:
+def test_frame_of_another_protocol_version_raises_a_version_error() -> None:
     for rest in (b"", b"\xc1", wire.encode(HELLO, TAG)[3:]):
         with pytest.raises(wire.WireVersion) as caught:
             wire.decode(b"zh\x02" + rest, TAG)
@@ -576,7 +576,7 @@ def test_column_of_equal_values_is_sent_once() -> None:
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
-def test_equal_arguments_are_sent_for_each_job() -> None:
+def test_equal_arguments_are_still_sent_separately_for_each_job() -> None:
     jobs = [(JobId(index), b"\x80") for index in range(1, 4)]
     table = row_of(Frame(ME, PEER, [AppendEntries(SHARD_ID, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
     assert table[1] == [b"\x80"] * 3

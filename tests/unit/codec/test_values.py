@@ -89,7 +89,7 @@ def test_time_keeps_its_time_zone() -> None:
 
 
 @needs_zones
-def test_differing_zone_rules_preserve_the_instant() -> None:
+def test_datetime_keeps_its_utc_time_if_the_time_zone_rules_differ() -> None:
     data = encode(datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN)), "params")
     hour_us = HOUR // timedelta(microseconds=1)
     decoded = decode(data.replace(packb(2 * hour_us), packb(3 * hour_us)))
@@ -98,7 +98,7 @@ def test_differing_zone_rules_preserve_the_instant() -> None:
 
 
 @needs_zones
-def test_unknown_zone_preserves_the_instant() -> None:
+def test_datetime_keeps_its_utc_time_if_the_time_zone_is_unknown() -> None:
     timestamp = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN))
     decoded = decode(encode(timestamp, "params").replace(BERLIN.encode(), b"Europe/Utopia"))
     assert decoded == timestamp
@@ -154,7 +154,7 @@ def test_third_party_zones_keep_daylight_saving_rules(library: str, monkeypatch:
     assert decoded + 24 * HOUR == datetime(2026, 3, 29, 12, tzinfo=ZoneInfo(BERLIN))
 
 
-def test_third_party_fixed_tzinfo_becomes_offset_and_name() -> None:
+def test_third_party_fixed_time_zone_keeps_its_offset_and_name() -> None:
     timestamp = datetime(2026, 7, 1, 12, tzinfo=ThirdPartyZone(3 * HOUR))
     decoded = decode(encode(timestamp, "params"))
     assert decoded == timestamp
@@ -175,7 +175,7 @@ def test_later_mutation_does_not_change_encoded_value() -> None:
     assert decode(data) == {"tags": ["a"]}
 
 
-def test_core_constants_match_encoded_none_and_empty_dict() -> None:
+def test_core_constants_equal_the_encodings_of_none_and_an_empty_dict() -> None:
     assert encode(None, "result") == ENCODED_NONE
     assert encode({}, "params") == NO_PARAMS
 
@@ -376,7 +376,7 @@ def test_error_has_the_path_to_the_first_unsupported_value(value: Any, path: str
     assert str(caught.value).split(":")[0] == path
 
 
-def test_error_suppresses_the_packer_traceback() -> None:
+def test_encoding_error_hides_the_traceback_of_msgpack() -> None:
     with pytest.raises(ParamsInvalid) as caught:
         encode([Foo()], "params")
     assert caught.value.__suppress_context__
@@ -546,7 +546,7 @@ def test_too_deeply_nested_bytes_are_rejected() -> None:
         decode(data)
 
 
-def test_declared_lengths_cannot_exhaust_memory() -> None:
+def test_huge_length_fields_in_the_input_cannot_exhaust_memory() -> None:
     """Each of 1,000 nested arrays claims to have as many elements as the input has bytes."""
     size = 1024 * 1024
     data = ((b"\xdd" + (size - 1).to_bytes(4)) * 1_000).ljust(size, b"\x00")

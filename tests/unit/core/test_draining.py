@@ -65,7 +65,7 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
 
 
 @pytest.mark.parametrize("disks", [True, False])
-def test_owner_leaves_last_when_all_nodes_stop(disks):
+def test_delayed_queue_owner_leaves_last_when_all_nodes_stop(disks):
     cluster = form_cluster("a", "b", disks=disks)
     owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     start_long_job(cluster, worker)
@@ -133,7 +133,7 @@ def test_new_member_can_save_a_checkpoint_immediately():
     assert cluster.peers["web"].engine.shards.own.shard.record(job).checkpoint == b"\x01"
 
 
-def test_handoff_keeps_the_order_of_jobs_with_different_headers():
+def test_handoff_keeps_the_order_of_jobs_that_have_different_metadata():
     cluster = form_cluster("a", "b", slots=0, specs=(ORDERED,))
     owner, other = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     kinds = [{}, {"carried": (("trace", "1"),)}, {"function": "new:ordered"}]
@@ -153,7 +153,7 @@ def test_at_most_once_job_is_not_repeated_after_an_interruption():
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_node_starts_no_job_shortly_before_its_deadline():
+def test_draining_node_starts_no_job_shortly_before_its_deadline():
     cluster = form_cluster("a", disks=True)
     (node,) = cluster.peers.values()
     start_long_job(cluster, node)

@@ -160,7 +160,7 @@ def test_full_queue_still_allows_retries_occurrences_and_child_jobs() -> None:
     assert sum(node.queues().values()) == 4
 
 
-def test_repeated_job_id_is_one_job_in_every_state() -> None:
+def test_enqueuing_an_existing_job_id_creates_no_duplicate_in_any_state() -> None:
     node = Node(MAIL, capacity=1)
     call = mail(A)
     node.ask(call)
@@ -187,7 +187,7 @@ def test_repeated_id_in_one_call_keeps_the_first_arguments() -> None:
     assert [(run.job, run.params) for run in node.starts] == [(A, b"first"), (B, b"other")]
 
 
-def test_repeated_enqueue_is_accepted_when_full_or_leaving() -> None:
+def test_resent_enqueue_call_is_accepted_even_by_a_full_or_leaving_node() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(jobs_max=1))
     node.ask(mail(A))
     assert node.ask(mail(A)) == Accepted([A])
@@ -228,7 +228,7 @@ def test_custom_id_expiry_restarts_after_a_dead_letter_retry() -> None:
     assert node.starts == []
 
 
-def test_delayed_and_keyed_jobs_go_to_the_delayed_shard() -> None:
+def test_delayed_jobs_and_jobs_with_custom_ids_go_to_the_delayed_queue() -> None:
     node = Node(MAIL)
     node.enqueue("mail", 1)
     node.enqueue("mail", 2, delay_ms=5)
@@ -236,7 +236,7 @@ def test_delayed_and_keyed_jobs_go_to_the_delayed_shard() -> None:
     assert [len(log.shard) for log in node.engine.shards] == [1, 3]
 
 
-def test_job_can_override_priority_and_announce() -> None:
+def test_job_can_override_the_priority_and_announce_options_of_its_task() -> None:
     node = Node(TaskSpec("mail", priority=3, announce=True, result_ttl_ms=77), capacity=2)
     node.ask(Enqueue("mail", [(A, NO_PARAMS)]))
     node.ask(Enqueue("mail", [(B, NO_PARAMS)], priority=-1, announce=False))
@@ -257,7 +257,7 @@ def test_changed_task_options_apply_to_the_next_job() -> None:
 
 
 @pytest.mark.parametrize("disposition", list(Disposition))
-def test_each_disposition_sets_the_state_and_frees_the_slot(disposition: Disposition) -> None:
+def test_every_kind_of_job_report_sets_the_state_and_frees_the_slot(disposition: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     node.finished(first, disposition, delay_ms=100)
@@ -298,7 +298,7 @@ def test_first_of_two_reports_for_one_run_wins(second: Disposition) -> None:
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
-def test_batch_of_reports_applies_each_disposition() -> None:
+def test_each_report_in_a_batch_is_applied_to_its_own_job() -> None:
     node = Node(MAIL, capacity=9)
     jobs = [*node.enqueue("mail", 3), *node.enqueue("mail", 2, delay_ms=5)]
     node.tick(6)
@@ -342,7 +342,7 @@ def test_waiting_job_is_cancelled_immediately() -> None:
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_each_cancel_of_an_assigned_job_requests_a_stop(started: bool) -> None:
+def test_each_cancel_call_asks_the_worker_to_stop_the_assigned_job(started: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     if started:
@@ -356,7 +356,7 @@ def test_each_cancel_of_an_assigned_job_requests_a_stop(started: bool) -> None:
     assert node.answers == dict.fromkeys(refs, ActionResult(True))
 
 
-def test_failed_cancel_answers_immediately_and_prevents_the_retry() -> None:
+def test_job_that_cannot_be_stopped_refuses_cancellation_but_is_not_retried() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
@@ -371,7 +371,7 @@ def test_failed_cancel_answers_immediately_and_prevents_the_retry() -> None:
     assert node.jobs() == []
 
 
-def test_dead_letter_retry_clears_the_cancel_request() -> None:
+def test_retrying_a_dead_letter_clears_an_earlier_cancel_request() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(CancelJob(job))
@@ -397,7 +397,7 @@ def test_only_dead_letters_can_be_retried_or_discarded() -> None:
 # --- events -----------------------------------------------------------------------------------------------------------
 
 
-def test_routine_job_events_are_emitted_only_while_listening() -> None:
+def test_routine_job_events_are_emitted_only_while_there_is_a_listener() -> None:
     node = Node(MAIL, capacity=4)
     single = (JobQueued, JobStarted, JobRetried, JobFinished)
 
@@ -418,7 +418,7 @@ def test_routine_job_events_are_emitted_only_while_listening() -> None:
     assert emitted_types() == [JobRetried, JobFinished]
 
 
-def test_finish_event_has_the_run_duration() -> None:
+def test_event_for_a_finished_job_includes_its_duration() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.tick(5)
@@ -441,7 +441,7 @@ def test_run_that_never_started_has_zero_duration() -> None:
 # --- clients ----------------------------------------------------------------------------------------------------------
 
 
-def test_answers_to_one_frame_share_one_frame() -> None:
+def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
     node = Node(MAIL, capacity=1)
     calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), CancelJob(JobId(99))]
     node.send_from_client("cli", Hello(), *(ClientRequest(ref, call) for ref, call in enumerate(calls)))
@@ -457,7 +457,7 @@ def test_answers_to_one_frame_share_one_frame() -> None:
     assert node.messages == [ClientResponse(1, JobResult(A, SUCCESS))]
 
 
-def test_client_cannot_send_leave_or_responses() -> None:
+def test_client_may_not_send_leave_requests_or_responses() -> None:
     node = Node(MAIL)
     node.send_from_client("cli", ClientRequest(1, Leave(0)))
     node.send_from_client("cli", ClientResponse(1, ActionResult(True)))
@@ -466,7 +466,7 @@ def test_client_cannot_send_leave_or_responses() -> None:
     assert isinstance(node.ask(mail(A)), Accepted)
 
 
-def test_random_client_requests_never_raise() -> None:
+def test_random_client_requests_never_make_the_engine_raise() -> None:
     rng = random.Random(5)
     node = Node(MAIL, CLEAN, TICK, capacity=2, limits=Limits(waiters_max_count=3, jobs_max=20))
     jobs = [JobId(number) for number in range(6)]
@@ -504,7 +504,7 @@ def test_random_client_requests_never_raise() -> None:
 # --- leaving ----------------------------------------------------------------------------------------------------------
 
 
-def test_idle_node_answers_every_leave_immediately() -> None:
+def test_idle_node_answers_every_leave_request_immediately() -> None:
     node = Node(MAIL, TICK, capacity=1)
     assert node.ask(Leave(1000)) == LeaveResult(0)
     assert node.ask(Leave(1000)) == LeaveResult(0)
@@ -537,13 +537,13 @@ def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [1, 500, 5000])
-def test_leave_does_not_wait_for_delayed_jobs(delay_ms: int) -> None:
+def test_leaving_node_does_not_wait_for_delayed_jobs(delay_ms: int) -> None:
     node = Node(MAIL, capacity=1)
     node.enqueue("mail", delay_ms=delay_ms)
     assert node.ask(Leave(1000)) == LeaveResult(1)
 
 
-def test_leave_does_not_wait_for_jobs_it_cannot_run() -> None:
+def test_leaving_node_does_not_wait_for_jobs_that_it_cannot_run() -> None:
     node = Node(MAIL)
     node.enqueue("mail")
     assert node.ask(Leave(1000)) == LeaveResult(1)
@@ -554,7 +554,7 @@ def test_leave_does_not_wait_for_jobs_it_cannot_run() -> None:
     assert node.ask(Leave(1000)) == LeaveResult(1)
 
 
-def test_leave_does_not_wait_for_cancelled_jobs() -> None:
+def test_leaving_node_does_not_wait_for_cancelled_jobs() -> None:
     node = Node(MAIL, CLEAN, capacity=1)
     (running,) = node.enqueue("mail")
     for task in ("mail", "clean"):
@@ -564,7 +564,7 @@ def test_leave_does_not_wait_for_cancelled_jobs() -> None:
     assert node.ask(Leave(60_000)) == LeaveResult(0)
 
 
-def test_lost_broadcast_counts_as_one_job() -> None:
+def test_broadcast_lost_at_shutdown_counts_as_one_job() -> None:
     node = Node(CLEAN, MAIL, capacity=1)
     (running,) = node.enqueue("mail")
     node.enqueue("clean", 2)
@@ -576,7 +576,7 @@ def test_lost_broadcast_counts_as_one_job() -> None:
 # --- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_deadline_is_the_earliest_timer() -> None:
+def test_engine_deadline_is_the_time_of_its_earliest_timer() -> None:
     node = Node(TaskSpec("mail", result_ttl_ms=300), capacity=1)
     assert node.engine.deadline_ms() is None
     (job,) = node.enqueue("mail")
@@ -588,7 +588,7 @@ def test_deadline_is_the_earliest_timer() -> None:
     assert node.engine.deadline_ms() == START_MS + 101
 
 
-def test_ticking_only_at_deadlines_runs_every_job() -> None:
+def test_every_job_runs_if_the_engine_is_woken_only_at_its_deadlines() -> None:
     node = Node(MAIL, TICK, CLEAN, capacity=3)
     node.enqueue("mail", 3, delay_ms=2500)
     node.enqueue("clean", delay_ms=1200)

@@ -50,7 +50,7 @@ STAGES = {
 
 
 @pytest.mark.parametrize("storage", BASELINE)
-def test_call_counts_stay_within_5_percent_of_the_baseline(storage, monkeypatch):
+def test_function_call_counts_stay_within_5_percent_of_the_baseline(storage, monkeypatch):
     cluster = form_cluster("a", "b", slots=0, disks=storage == "journal")
     primary, other = cluster.peers.values()
     other.do(partial(other.engine.set_capacity, 4))

@@ -34,7 +34,9 @@ def make_parcel_class(decorate: Any, *, frozen: bool) -> Any:
 
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("is_described_first", [False, True])
-def test_fields_take_arguments_or_defaults(decorate: Any, frozen: bool, is_described_first: bool) -> None:
+def test_fields_are_set_from_arguments_or_from_their_defaults(
+    decorate: Any, frozen: bool, is_described_first: bool
+) -> None:
     cls = make_parcel_class(decorate, frozen=frozen)
     if is_described_first:
         assert len(dataclasses.fields(cls)) == 5

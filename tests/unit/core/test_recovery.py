@@ -121,7 +121,7 @@ def test_batched_enqueues_survive_a_crash() -> None:
     assert node.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_crash_loses_only_started_at_most_once_jobs() -> None:
+def test_crash_loses_only_those_at_most_once_jobs_that_had_started() -> None:
     cluster = single_node_cluster(run_duration_ms=SLOW_MS)
     node = cluster.peers["a"]
     jobs = node.put("once", 6)
@@ -261,7 +261,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     "gaps_ms", [(0, 0), (0, 1), (1, 0), (1, 1), (1, 30), (30, 1), (2, 2), (30, 30), (100, 2), (2, 100)]
 )
 @pytest.mark.parametrize("order", ["abc", "bca", "cba"])
-def test_simultaneous_leaves_put_no_job_in_two_journals(order: str, gaps_ms: tuple[int, int]) -> None:
+def test_no_job_is_in_two_journals_after_nodes_leave_simultaneously(order: str, gaps_ms: tuple[int, int]) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300, disks=True)
     jobs = cluster.peers["a"].put("t", 60)
     later = cluster.peers["b"].put("t", 2, delay_ms=2_000)
@@ -284,7 +284,7 @@ def test_simultaneous_leaves_put_no_job_in_two_journals(order: str, gaps_ms: tup
     assert not cluster.repeated_jobs(jobs + later)
 
 
-def test_missing_node_is_taken_over_from_journaled_replicas() -> None:
+def test_backups_recover_the_jobs_of_a_missing_node_from_their_journals() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=SLOW_MS, disks=True)
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 10)]
     later = cluster.peers["c"].put("t", 3, delay_ms=20_000)
@@ -319,7 +319,7 @@ def test_repeatedly_crashing_node_still_waits_for_former_peers() -> None:
     assert node.outcomes(jobs) == {"succeeded": 3}
 
 
-def test_taken_over_shard_has_one_primary_after_a_full_restart() -> None:
+def test_shard_that_was_taken_over_has_one_primary_after_a_full_restart() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=400, disks=True)
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(100)
@@ -352,7 +352,7 @@ def replicas_of_two_incarnations(early: str, late: str) -> tuple[Cluster, list[J
     return cluster, jobs
 
 
-def test_node_leaving_before_it_joins_keeps_recovered_shards_frozen() -> None:
+def test_node_that_leaves_before_joining_does_not_activate_its_recovered_shards() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     assert cluster.peers["a"].is_owner
     crash(cluster, "a", "b")
@@ -364,7 +364,7 @@ def test_node_leaving_before_it_joins_keeps_recovered_shards_frozen() -> None:
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
 @pytest.mark.parametrize("apart_ms", [0, 3_000, 20_000])
-def test_only_the_newest_incarnations_replica_is_taken_over(early: str, late: str, apart_ms: int) -> None:
+def test_only_the_replica_of_the_newest_incarnation_is_taken_over(early: str, late: str, apart_ms: int) -> None:
     cluster, jobs = replicas_of_two_incarnations(early, late)
     one = restart(cluster, late, early, run_duration_ms=100)
     cluster.run(apart_ms)
@@ -403,7 +403,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
 
 
 @pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
-def test_primary_yields_to_a_takeover_made_during_a_partition(
+def test_primary_accepts_a_takeover_that_happened_during_a_partition(
     dies_after_ms: int | None,
 ) -> None:
     """No connected peer declared the primary dead, so it keeps its incarnation and learns of the takeover later."""
@@ -505,7 +505,7 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
     assert stored.last_index + len(stored.entries) == 3
 
 
-def test_late_result_replaces_the_live_job_in_a_replica() -> None:
+def test_replica_stores_a_job_as_finished_when_its_result_arrives_late() -> None:
     backup = JournaledBackup()
     for chunk in export_jobs(backup.shard, backup.shard.live()):
         backup.replicas.handle_snapshot_chunk(
@@ -567,7 +567,7 @@ def test_dead_letter_order_survives_a_restart() -> None:
 
 
 @pytest.mark.parametrize("seed", [56, 444, 700])
-def test_repeated_crashes_with_uneven_disks_repeat_no_job(seed: int) -> None:
+def test_repeated_crashes_repeat_no_job_when_disks_differ_in_speed(seed: int) -> None:
     """A replica is sometimes ahead of its primary's journal, on a different node each time."""
     rng = Random(seed)
     cluster = form_cluster("a", "b", "c", run_duration_ms=SLOW_MS, disks=True)
@@ -601,7 +601,7 @@ def test_backup_acknowledges_only_journaled_entries() -> None:
     assert cluster.runs_of(jobs) == []
 
 
-def test_full_disk_on_the_only_backup_refuses_only_new_jobs() -> None:
+def test_only_new_jobs_are_refused_when_the_sole_backups_disk_is_full() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=3_000, disks=True)
     one, other = cluster.peers["a"], cluster.peers["b"]
     jobs = one.put("t", 4)
@@ -640,7 +640,7 @@ def test_node_without_a_journal_persists_nothing() -> None:
     assert not any(isinstance(item, Persist) for item in effects)
 
 
-def test_delayed_shard_received_during_recovery_is_retired_on_leave() -> None:
+def test_node_gives_up_a_delayed_queue_received_during_recovery_when_it_leaves() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=True)
     cluster.kill("b")
     cluster.kill("c")

@@ -237,14 +237,14 @@ def evaluate_with(**other: Any) -> DemoEvaluation:
     return evaluate(**arguments)
 
 
-def test_run_without_problems_passes() -> None:
+def test_evaluation_passes_if_the_demo_had_no_problems() -> None:
     evaluation = evaluate_with(kills=[NodeKill("web-1", 3.0), NodeKill("web-2", 4.0)])
     assert evaluation.passed
     assert evaluation.counts_line == "jobs=3 done=3 repeated=0 running=0 untold=0"
     assert evaluation.result_line == "lost=0 equal=yes nodes=3 killed=2"
 
 
-def test_job_without_a_result_is_lost_and_unequal() -> None:
+def test_job_without_a_result_counts_as_lost_and_fails_the_comparison() -> None:
     evaluation = evaluate_with(results={"b.py": B})
     assert not evaluation.passed
     assert evaluation.counts_line == "jobs=3 done=2 repeated=0 running=0 untold=0"
@@ -272,7 +272,7 @@ def test_job_running_on_a_killed_node_may_repeat() -> None:
     assert impact.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
 
 
-def test_unreported_job_of_a_killed_node_may_repeat() -> None:
+def test_job_may_repeat_if_its_node_was_killed_before_reporting_it() -> None:
     entries = [
         *run_entries("web-1", "a.py", 1.0, 1.9),
         *run_entries("web-1", "b.py", 1.0, 1.8),
@@ -299,7 +299,7 @@ def test_repeat_that_no_kill_explains_is_a_problem(killed: list[str]) -> None:
     assert evaluation.result_line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
 
 
-def test_known_problems_fail_the_evaluation() -> None:
+def test_problems_recorded_during_the_demo_fail_the_evaluation() -> None:
     evaluation = evaluate_with(known_problems=["web-2 has ended by itself"])
     assert not evaluation.passed
     assert evaluation.problems == ("web-2 has ended by itself",)
@@ -331,7 +331,7 @@ def test_result_without_a_logged_run_is_a_problem() -> None:
     assert evaluation.problems == ("1 results have no run in the run log: b.py",)
 
 
-def test_run_without_an_accepted_job_is_a_problem() -> None:
+def test_running_a_job_that_was_never_accepted_is_a_problem() -> None:
     runs = [item for path in ("a.py", "b.py", "c.py") for item in run_entries("web-1", path, 1.0, 2.0)]
     assert evaluate_with(entries=runs).problems == ("1 files were analyzed without an accepted job: c.py",)
 
@@ -502,7 +502,7 @@ def test_snapshot_lists_current_and_former_members() -> None:
     )
 
 
-def test_empty_snapshot_shows_that_it_is_waiting() -> None:
+def test_empty_snapshot_shows_that_the_demo_is_waiting_for_a_status() -> None:
     empty = make_snapshot(view=None, shares={}, killed=(), finished=0)
     assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the first status"
 
@@ -530,7 +530,7 @@ def test_output_without_a_terminal_has_no_control_codes(
     assert all(line.isprintable() for line in lines)
 
 
-def test_rich_screen_needs_rich_and_no_plain_flag(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rich_screen_is_used_only_if_installed_and_not_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert isinstance(screen.choose_screen(plain=True), screen.PlainScreen)
     assert isinstance(screen.choose_screen(plain=False), screen.RichScreen)

@@ -15,6 +15,6 @@ def test_closest_match_requires_minimum_similarity() -> None:
     assert closest_match("colour", ["timeout", "retries"]) is None
 
 
-def test_no_suggestion_when_difflib_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_name_is_suggested_when_difflib_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "difflib", None)
     assert closest_match("retrys", ["retries"]) is None

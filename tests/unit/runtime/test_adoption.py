@@ -21,7 +21,7 @@ from zhero.runtime.network.network import NetworkConfig
         ("tcp://0.0.0.0:7040", "tcp://proxy:9000", "tcp://proxy:9000", False),
     ],
 )
-def test_recovery_nodes_need_a_reachable_random_port(
+def test_journals_of_other_nodes_are_recovered_only_with_a_reachable_random_port(
     bind: str, advertise: str | None, endpoint: str, may: bool
 ) -> None:
     config = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")

@@ -41,7 +41,7 @@ def make_batches(
     return batches, waiters
 
 
-def test_compatible_calls_share_a_batch_with_separate_answers() -> None:
+def test_compatible_calls_share_a_batch_but_get_separate_answers() -> None:
     async def main() -> None:
         (one, other, urgent), waiters = make_batches(call(1), call(2, "u"), call(3), call(4, priority=5))
         assert [job for job, _ in one.call.jobs] == [1, 3]
@@ -90,7 +90,7 @@ def test_refused_batch_is_resubmitted_job_by_job(reason: Refusal) -> None:
     asyncio.run(main())
 
 
-def test_single_call_batch_gets_the_answer_unchanged() -> None:
+def test_only_call_in_a_batch_receives_the_answer_unchanged() -> None:
     """For a periodic task, the accepted job is its next occurrence, whichever id was requested."""
 
     async def main() -> None:
@@ -103,7 +103,7 @@ def test_single_call_batch_gets_the_answer_unchanged() -> None:
     asyncio.run(main())
 
 
-def test_accept_timeout_reports_each_callers_own_job() -> None:
+def test_each_caller_gets_its_own_job_id_when_the_batch_times_out() -> None:
     async def main() -> None:
         (batch,), waiters = make_batches(call(1), call(2))
         batch.set_result(Refused(Refusal.NOT_ACCEPTED, f"{1:032x}"))
@@ -114,7 +114,7 @@ def test_accept_timeout_reports_each_callers_own_job() -> None:
     asyncio.run(main())
 
 
-def test_every_enqueue_field_is_shared_or_unbatchable() -> None:
+def test_every_enqueue_field_is_declared_as_shared_or_as_preventing_batching() -> None:
     """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
     assert sorted(item.name for item in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 

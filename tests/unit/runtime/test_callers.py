@@ -39,7 +39,7 @@ async def yield_to_loop(count: int = 3) -> None:
         await asyncio.sleep(0)
 
 
-def test_consecutive_enqueues_from_threads_are_batched() -> None:
+def test_consecutive_enqueue_calls_from_threads_are_batched() -> None:
     async def main() -> None:
         engine = FakeEngine()
         others: list[Call] = [enqueue(3, task="u"), enqueue(4), AwaitResult(JobId(4)), enqueue(5)]
@@ -53,7 +53,7 @@ def test_consecutive_enqueues_from_threads_are_batched() -> None:
     asyncio.run(main())
 
 
-def test_thread_call_runs_after_earlier_loop_callbacks() -> None:
+def test_call_from_a_thread_runs_after_callbacks_that_were_scheduled_earlier() -> None:
     async def main() -> None:
         engine, seen = FakeEngine(), list[Call]()
         engine.submit_threadsafe(enqueue(1))

@@ -42,7 +42,7 @@ def test_clock_advances_in_whole_milliseconds(clocks: FakeClocks) -> None:
 
 
 @pytest.mark.parametrize("jump_ns", [-24 * HOUR_NS, 24 * HOUR_NS])
-def test_wall_clock_jump_moves_no_deadline(clocks: FakeClocks, jump_ns: int) -> None:
+def test_deadlines_do_not_move_when_the_wall_clock_jumps(clocks: FakeClocks, jump_ns: int) -> None:
     clock = clocks.clock()
     due_at_ms = clock.now_ms() + 60_000
     delay_s = clock.seconds_until(due_at_ms)
@@ -51,7 +51,7 @@ def test_wall_clock_jump_moves_no_deadline(clocks: FakeClocks, jump_ns: int) -> 
     assert clock.seconds_until(due_at_ms) == delay_s
 
 
-def test_wall_ms_follows_the_wall_clock(clocks: FakeClocks) -> None:
+def test_reported_wall_time_follows_the_system_clock(clocks: FakeClocks) -> None:
     clock = clocks.clock()
     clocks.wall += HOUR_NS
     assert clock.wall_ms() == pytest.approx((START_NS + HOUR_NS) / 1e6, abs=0.001)
@@ -69,7 +69,9 @@ def test_clock_never_decreases_even_if_its_source_does(clocks: FakeClocks) -> No
 
 @pytest.mark.parametrize("duration_ms", [1, 7, 1_000, 86_400_000, 10 * 365 * 86_400_000])
 @pytest.mark.parametrize("fraction_ns", [0, 1, 456_789, 999_999])
-def test_sleeping_for_seconds_until_is_never_early(clocks: FakeClocks, duration_ms: int, fraction_ns: int) -> None:
+def test_sleeping_for_the_computed_duration_never_wakes_before_the_deadline(
+    clocks: FakeClocks, duration_ms: int, fraction_ns: int
+) -> None:
     clocks.wall = START_NS // 1_000_000 * 1_000_000 + fraction_ns
     clock = clocks.clock()
     at_ms = clock.now_ms() + duration_ms
@@ -80,7 +82,7 @@ def test_sleeping_for_seconds_until_is_never_early(clocks: FakeClocks, duration_
     assert clock.now_ms() >= at_ms
 
 
-def test_seconds_until_a_past_time_is_zero(clocks: FakeClocks) -> None:
+def test_time_remaining_until_a_past_deadline_is_zero(clocks: FakeClocks) -> None:
     clock = clocks.clock()
     assert clock.seconds_until(clock.now_ms()) == 0.0
     assert clock.seconds_until(0) == 0.0
@@ -92,7 +94,7 @@ def test_real_clock_starts_at_wall_time() -> None:
     assert before_ms - 1 <= now_ms <= time.time_ns() // 1_000_000 + 1
 
 
-def test_wall_offset_is_zero_until_wall_clock_is_set(clocks: FakeClocks) -> None:
+def test_wall_clock_offset_is_zero_until_the_system_time_is_changed(clocks: FakeClocks) -> None:
     clock = clocks.clock()
     clocks.steady += HOUR_NS
     clocks.wall += HOUR_NS
@@ -103,7 +105,7 @@ def test_wall_offset_is_zero_until_wall_clock_is_set(clocks: FakeClocks) -> None
     assert clock.wall_offset_ms() == -HOUR_NS // 1_000_000
 
 
-def test_wall_offset_is_unknown_after_a_slow_reading(clocks: FakeClocks) -> None:
+def test_wall_clock_offset_is_unknown_if_reading_the_clocks_was_slow(clocks: FakeClocks) -> None:
     clock = Clock(lambda: clocks.wall, itertools.count(0, 2_000_000).__next__)
     assert clock.wall_offset_ms() is None
 

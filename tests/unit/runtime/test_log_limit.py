@@ -31,7 +31,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     return caplog
 
 
-def test_invented_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
+def test_events_about_fake_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     event_logger = EventLogger(logging.getLogger("zhero"), clock)
     for number in range(10 * LINES_MAX_COUNT):
@@ -44,7 +44,7 @@ def test_invented_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) 
     assert "member joined node=invented 0" in lines.messages[-1]
 
 
-def test_close_logs_the_number_of_suppressed_lines(lines: pytest.LogCaptureFixture) -> None:
+def test_closing_the_logger_logs_the_number_of_suppressed_lines(lines: pytest.LogCaptureFixture) -> None:
     event_logger = EventLogger(logging.getLogger("zhero"), Clock())
     for number in range(LINES_MAX_COUNT + 5):
         event_logger.log(joined(number))
@@ -70,7 +70,7 @@ def test_rejection_warnings_cannot_flood_the_log(lines: pytest.LogCaptureFixture
     assert len(lines.messages) == LINES_MAX_COUNT + 1
 
 
-def test_job_lines_are_never_suppressed(lines: pytest.LogCaptureFixture) -> None:
+def test_log_lines_about_jobs_are_never_suppressed(lines: pytest.LogCaptureFixture) -> None:
     event_logger = EventLogger(logging.getLogger("zhero"), Clock())
     for number in range(2 * LINES_MAX_COUNT):
         event_logger.log(joined(number))

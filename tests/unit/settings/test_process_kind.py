@@ -49,7 +49,9 @@ def test_reloader_is_detected_from_command_and_environment(
     assert is_reloader() is expected
 
 
-def test_reloader_is_isolated_despite_explicit_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reloader_process_is_isolated_from_the_cluster_despite_explicit_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The reloader's child process needs the port and the journal."""
     monkeypatch.chdir(tmp_path)
     arguments = {

@@ -67,7 +67,7 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
     assert {origin for _, _, origin in settings.explain()} == {"default"}
 
 
-def test_explain_lists_every_setting() -> None:
+def test_explain_method_lists_every_setting() -> None:
     settings = resolve()
     assert {name for name, _, _ in settings.explain()} == {*Settings.__dataclass_fields__} - {
         *("origins", "identity", "uses_journal_slot", "is_journal_optional", "project", "title")
@@ -119,7 +119,9 @@ def test_any_project_name_gives_a_valid_cluster_name(title: str, project: Path) 
 # --- precedence -------------------------------------------------------------------------------------------------------
 
 
-def test_precedence_is_argument_environment_file_default(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_override_variables_which_override_files_which_override_defaults(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert (resolve().workers, origin_of(resolve(), "workers")) == (8, "default")
     (project / "pyproject.toml").write_text("[tool.zhero]\nworkers = 2\n")
     assert resolve().workers == 2
@@ -144,12 +146,12 @@ def test_falsy_argument_overrides_the_environment(setting: str, value: object, m
     assert not getattr(resolve(**{setting: value}), setting)
 
 
-def test_none_and_empty_variable_count_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_none_argument_and_empty_variable_are_treated_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKERS", "")
     assert origin_of(resolve(workers=None), "workers") == "default"
 
 
-def test_zhero_toml_has_top_level_settings(project: Path) -> None:
+def test_settings_are_read_from_the_top_level_of_zhero_toml(project: Path) -> None:
     (project / "zhero.toml").write_text('workers = 5\nname = "a"\n')
     assert resolve().workers == 5
     assert origin_of(resolve(), "name") == str(project / "zhero.toml")
@@ -165,7 +167,7 @@ def test_nearest_project_file_is_used(project: Path, monkeypatch: pytest.MonkeyP
     assert resolve().workers == 8
 
 
-def test_settings_in_both_files_are_rejected(project: Path) -> None:
+def test_having_settings_in_both_project_files_is_rejected(project: Path) -> None:
     (project / "zhero.toml").write_text("workers = 5\n")
     (project / "pyproject.toml").write_text("[tool.zhero]\nworkers = 5\n")
     assert "keep one of the two" in error_for()
@@ -319,7 +321,7 @@ def test_any_loopback_address_can_be_bound(bind: str) -> None:
 
 
 @pytest.mark.parametrize("bind", ["tcp://0.0.0.0:7040", "tcp://*:0", "tcp://10.0.0.7:7040", "tcp://[::]:7040"])
-def test_public_address_requires_a_secret_or_insecure(bind: str) -> None:
+def test_public_address_requires_a_secret_or_the_insecure_setting(bind: str) -> None:
     message = error_for(bind=bind)
     assert bind in message
     assert "(argument)" in message
@@ -339,7 +341,9 @@ def test_secret_appears_in_no_repr_or_error(monkeypatch: pytest.MonkeyPatch) -> 
         assert bad[:7] not in error_for(secret=[key, bad + "\n"])
 
 
-def test_first_source_with_a_security_setting_wins(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_security_settings_come_only_from_the_highest_priority_source(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ZHERO_SECRET", generate())
     (project / "zhero.toml").write_text("insecure = true\n")
     assert (resolve().insecure, resolve().secret is not None) == (False, True)
@@ -489,7 +493,7 @@ def test_unknown_variable_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> 
     assert error_for() == "unknown environment variable ZHERO_WORKRES: did you mean ZHERO_WORKERS?"
 
 
-def test_kubernetes_service_links_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_service_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for service in ("ZHERO", "ZHERO_WEB"):
         for variable, text in {
             "SERVICE_HOST": "10.0.0.11",
@@ -509,7 +513,7 @@ def test_kubernetes_service_links_are_ignored(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     ("variable", "text"), [("PORT", "7040"), ("SERVICE", "x"), ("BIND_PORT", "7040"), ("SERVICE_HOSTS", "x")]
 )
-def test_variable_resembling_a_service_link_is_rejected(
+def test_variable_that_only_resembles_a_kubernetes_service_variable_is_rejected(
     variable: str, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)

@@ -75,7 +75,7 @@ def run_failing(failing_task: Task, which: str) -> RunReport:
         ("retry", Disposition.RETRY, Status.FAILED, "Retry"),
     ],
 )
-def test_exception_type_decides_retry_or_dead_letter(
+def test_exception_type_decides_whether_a_job_is_retried_or_fails_permanently(
     failing_task: Task, which: str, disposition: Disposition, status: Status, kind: str
 ) -> None:
     finished = run_failing(failing_task, which)
@@ -91,14 +91,14 @@ def in_a_process(which: str) -> None:
     raise ERRORS[which]
 
 
-def test_child_process_applies_retry_on() -> None:
+def test_child_process_applies_the_retry_on_option() -> None:
     source = in_a_process.handler(None).source
     assert source is not None
     ending = call_task(find_function(source), b"\x81\xa5which\xa5other", 1000)
     assert getattr(ending, "action", None) == "dead"
 
 
-def test_discard_records_the_traceback_of_its_cause() -> None:
+def test_discarded_job_records_the_traceback_of_the_original_exception() -> None:
     @task
     def discards() -> None:
         try:

@@ -91,7 +91,7 @@ mailer = Mailer("shop")
 elsewhere = mailer.elsewhere
 
 
-def test_inspect_sees_the_wrapped_function() -> None:
+def test_inspect_module_sees_the_wrapped_function() -> None:
     assert inspect.iscoroutinefunction(send_email)
     assert not inspect.iscoroutinefunction(add)
     assert inspect.iscoroutinefunction(task(name="part")(functools.partial(send_email.__wrapped__, "ann")))
@@ -102,7 +102,7 @@ def test_inspect_sees_the_wrapped_function() -> None:
     assert str(inspect.signature(mailer.send)) == "(to: 'str' = 'all') -> 'str'"
 
 
-def test_partial_takes_its_description_from_its_function() -> None:
+def test_task_made_from_a_partial_uses_the_description_of_its_function() -> None:
     assert task(name="part")(functools.partial(send_email, "ann")).description == "Send one."
 
 
@@ -159,7 +159,7 @@ def test_outer_decorator_can_call_the_task() -> None:
     assert decorated.__name__ == "send_email"
 
 
-def test_enqueue_many_sends_one_call(hub: FakeHub) -> None:
+def test_enqueuing_many_jobs_sends_a_single_call(hub: FakeHub) -> None:
     jobs = asyncio.run(add.options(priority=2).enqueue_many([{"a": 1}, {"a": 2, "b": 3}]))
     (call,) = hub.enqueued
     assert [decode(data) for _, data in call.jobs] == [{"a": 1}, {"a": 2, "b": 3}]
@@ -186,7 +186,7 @@ def test_enqueue_many_sends_one_call(hub: FakeHub) -> None:
         (mailer.in_a_namespace, {"to": "ann"}, "ann"),
     ],
 )
-def test_method_task_takes_the_parameters_after_self(method: Any, params: Any, result: str, hub: FakeHub) -> None:
+def test_method_task_is_enqueued_without_the_self_argument(method: Any, params: Any, result: str, hub: FakeHub) -> None:
     asyncio.run(method.enqueue(*params.values()))
     assert [decode(data) for _, data in hub.enqueued[0].jobs] == [params]
     made = method.handler(hub).call(params)
@@ -221,7 +221,7 @@ def test_same_method_of_two_objects_is_a_duplicate_task() -> None:
         load([mailer.send, Mailer("bob").send])
 
 
-def test_classmethod_above_task_binds_to_the_class() -> None:
+def test_task_wrapped_in_classmethod_is_bound_to_the_class() -> None:
     class Report:
         @classmethod
         @task

@@ -82,7 +82,7 @@ def child_result(name: str, number: int, outcome: Outcome) -> ChildResult:
 # --- run_in and run_at ------------------------------------------------------------------------------------------------
 
 
-def test_run_in_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
+def test_requested_delay_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     for given, expected_ms in [(0, 0), (0.0001, 1), (1.5, 1500), (timedelta(microseconds=1), 1)]:
         assert NO_OPTIONS.updated(run_in=given).delay_ms(hub.wall_ms()) == expected_ms
 
@@ -99,7 +99,7 @@ def test_run_in_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
         (datetime(1970, 1, 1, 0, 16, 41, tzinfo=UTC), 1_000_000.0, 1000),
     ],
 )
-def test_run_at_becomes_a_delay_that_is_never_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
+def test_due_time_is_converted_to_a_delay_that_never_ends_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
     assert NO_OPTIONS.updated(run_at=run_at).delay_ms(wall_ms) == expected_ms
 
 
@@ -107,7 +107,7 @@ NOW_S = 1_800_000_000
 NOW_MS = NOW_S * 1000
 
 
-def test_run_at_beyond_ten_years_is_rejected(hub: FakeHub) -> None:
+def test_due_time_more_than_ten_years_ahead_is_rejected(hub: FakeHub) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(ParamsInvalid, match="ten years"):
         build_enqueue(hub, "tick", [{}], NO_OPTIONS.updated(run_at=NOW_MS + DURATION_MAX_MS + 1))
@@ -123,7 +123,7 @@ def test_run_at_beyond_ten_years_is_rejected(hub: FakeHub) -> None:
         (NOW_MS * 1_000_000, "nanoseconds", NOW_MS),
     ],
 )
-def test_run_at_in_wrong_unit_is_rejected_with_correction(
+def test_error_for_a_due_time_in_the_wrong_unit_suggests_the_correction(
     run_at: float, unit: str, intended: int, hub: FakeHub
 ) -> None:
     hub.now_ms = NOW_MS
@@ -135,18 +135,18 @@ def test_run_at_in_wrong_unit_is_rejected_with_correction(
 
 
 @pytest.mark.parametrize("run_at", [0, 1, -1, 3600, 86_400_000, 30 * 86_400_000, NOW_S, NOW_S - 5, NOW_MS - 1])
-def test_run_at_in_the_past_means_now(run_at: float) -> None:
+def test_due_time_in_the_past_gives_no_delay(run_at: float) -> None:
     """Programs often compute it as the last run time, which may be 0, plus a period."""
     assert NO_OPTIONS.updated(run_at=run_at).delay_ms(NOW_MS) == 0
 
 
 @pytest.mark.parametrize("run_in", [NOW_S, NOW_MS, datetime(2030, 1, 1, tzinfo=UTC)])
-def test_timestamp_as_run_in_suggests_run_at(run_in: Any) -> None:
+def test_timestamp_given_as_a_delay_is_rejected_with_advice(run_in: Any) -> None:
     with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use `run_at`$"):
         NO_OPTIONS.updated(run_in=run_in)
 
 
-def test_run_in_and_run_at_cannot_be_combined() -> None:
+def test_delay_and_due_time_cannot_be_combined() -> None:
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
         NO_OPTIONS.updated(run_in=1, run_at=5)
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
@@ -190,7 +190,7 @@ def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None
     assert (call.task, call.priority, call.announce, call.delay_ms, call.keyed) == ("mail", 5, False, 0, False)
 
 
-def test_caller_chosen_id_always_maps_to_one_job(hub: FakeHub) -> None:
+def test_same_custom_id_always_maps_to_the_same_job(hub: FakeHub) -> None:
     keyed = NO_OPTIONS.updated(id="invoice-17")
     first, second = (build_enqueue(hub, "mail", [{}], keyed) for _ in range(2))
     assert first.jobs == second.jobs == [(keyed_id("mail", "invoice-17"), b"\x80")]
@@ -240,7 +240,7 @@ def test_empty_batch_sends_no_call(hub: FakeHub) -> None:
 # --- results ---
 
 
-def test_result_returns_the_task_return_value(hub: FakeHub) -> None:
+def test_result_method_returns_the_return_value_of_the_task(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(Status.SUCCEEDED, encode((1, {2}), "result")))
     assert asyncio.run(make_job(hub).result()) == (1, {2})
     assert hub.calls == [AwaitResult(JobId(7))]
@@ -257,7 +257,9 @@ def test_result_returns_the_task_return_value(hub: FakeHub) -> None:
         (Status.LOST, JobLost),
     ],
 )
-def test_result_raises_the_error_for_each_failure_status(status: Status, kind: type[JobFailed], hub: FakeHub) -> None:
+def test_result_method_raises_the_matching_error_for_each_failure_status(
+    status: Status, kind: type[JobFailed], hub: FakeHub
+) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(status, failure=Failure("KeyError", "'x'", "Traceback: there")))
     with pytest.raises(JobFailed, match="KeyError: 'x'") as caught:
         asyncio.run(make_job(hub).result())
@@ -278,7 +280,7 @@ def test_cancelled_job_error_has_no_traceback(hub: FakeHub) -> None:
     assert (caught.value.kind, caught.value.remote_traceback) == ("cancelled", "")
 
 
-def test_lost_job_error_explains_at_most_once(hub: FakeHub) -> None:
+def test_error_for_a_lost_job_explains_at_most_once_delivery(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(Status.LOST))
     with pytest.raises(JobLost, match=r"tick is lost: .* must not start twice .*at_most_once"):
         asyncio.run(make_job(hub).result())
@@ -293,7 +295,7 @@ def test_lost_child_job_error_names_its_member() -> None:
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.SUCCEEDED], ids=str)
-def test_every_unsuccessful_status_raises_job_failed(status: Status, hub: FakeHub) -> None:
+def test_every_unsuccessful_status_raises_jobfailed(status: Status, hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(status))
     with pytest.raises(JobFailed):
         asyncio.run(make_job(hub).result())
@@ -307,7 +309,7 @@ def test_result_timeout_does_not_cancel_the_job(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("is_job", [True, False])
-def test_waiting_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> None:
+def test_waiting_for_a_result_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> None:
     async def main() -> list[int]:
         if is_job:
             RUNNING.set(Mock())
@@ -362,7 +364,7 @@ def test_outcomes_distinguish_members_with_the_same_name(hub: FakeHub) -> None:
     assert list(outcomes) == ["web-a1a1a1a1", "web-b2b2b2b2", "db"]
 
 
-def test_broadcast_is_ok_with_one_success_and_no_failure() -> None:
+def test_broadcast_is_ok_if_a_member_succeeded_and_no_member_failed() -> None:
     skipped = child_result("b", 2, Outcome(Status.SKIPPED))
     assert Outcomes.of([child_result("a", 1, SUCCEEDED), skipped], "", "").ok
     assert not Outcomes.of([skipped], "", "").ok
@@ -370,7 +372,7 @@ def test_broadcast_is_ok_with_one_success_and_no_failure() -> None:
     assert Outcomes.of([child_result("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
 
 
-def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
+def test_outcomes_method_rejects_a_job_that_is_not_a_broadcast(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(SUCCEEDED)
     with pytest.raises(TaskInvalid, match='scope "any"'):
         asyncio.run(make_job(hub).outcomes())
@@ -380,13 +382,13 @@ def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_cancel_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
+def test_cancel_method_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(done)
     assert asyncio.run(make_job(hub).cancel()) is done
     assert hub.calls == [CancelJob(JobId(7))]
 
 
-def test_view_shows_the_current_job_state(hub: FakeHub) -> None:
+def test_view_method_returns_the_current_job_state(hub: FakeHub) -> None:
     primary = Incarnation(NodeId(b"n" * 16), 1, 0)
     info = JobInfo(JobId(7), "tick", "any", JobState.READY, 3, b"\x80", 0, 0, 5, 0, 0, primary, None, JobId(0), 0, None)
     hub.answers[FindJob] = JobList([info], 1)
@@ -395,7 +397,7 @@ def test_view_shows_the_current_job_state(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=str)
-def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
+def test_unknown_job_raises_jobnotfound(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
     refused = Refused(Refusal.UNKNOWN_JOB, format_job_id(JobId(7)))
     hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused}
 
@@ -409,7 +411,7 @@ def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[An
 # --- from other threads ---
 
 
-def test_result_sync_returns_result_of_enqueue_soon(hub: FakeHub) -> None:
+def test_result_of_a_job_from_enqueue_soon_can_be_read_synchronously(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(Status.SUCCEEDED, encode("done", "result")))
     job = enqueue_soon(hub, "tick", {})
     job.wait_accepted()
@@ -417,7 +419,7 @@ def test_result_sync_returns_result_of_enqueue_soon(hub: FakeHub) -> None:
     assert [type(call) for call in hub.calls] == [Enqueue, AwaitResult]
 
 
-def test_blocking_waits_respect_their_timeout(hub: FakeHub) -> None:
+def test_blocking_calls_respect_their_timeout(hub: FakeHub) -> None:
     hub.answers[Enqueue] = None
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(TimeoutError, match="was not accepted"):
@@ -431,7 +433,9 @@ def test_blocking_waits_respect_their_timeout(hub: FakeHub) -> None:
     assert hub.waiting_count == 0
 
 
-def test_late_refusal_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptureFixture) -> None:
+def test_refusal_that_arrives_after_enqueue_soon_returns_is_raised_and_logged(
+    hub: FakeHub, caplog: pytest.LogCaptureFixture
+) -> None:
     hub.answers[Enqueue] = Refused(Refusal.UNKNOWN_TASK, "tick")
     with caplog.at_level(logging.ERROR, "zhero"):
         job = enqueue_soon(hub, "tick", {})
@@ -442,7 +446,7 @@ def test_late_refusal_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptu
     assert len(caplog.records) == 1
 
 
-def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
+def test_job_can_be_cancelled_after_its_acceptance_timed_out(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: Refused(Refusal.NOT_ACCEPTED, ""), CancelJob: ActionResult(True)}
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(NotAccepted) as caught:
@@ -451,7 +455,7 @@ def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
     assert asyncio.run(job.cancel())
 
 
-def test_enqueue_soon_job_can_be_awaited(hub: FakeHub) -> None:
+def test_job_from_enqueue_soon_can_be_awaited(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: None, AwaitResult: result_reply(SUCCEEDED), CancelJob: ActionResult(True)}
 
     async def main() -> None:
@@ -466,7 +470,7 @@ def test_enqueue_soon_job_can_be_awaited(hub: FakeHub) -> None:
     asyncio.run(main())
 
 
-def test_blocking_wait_on_an_event_loop_is_rejected(hub: FakeHub) -> None:
+def test_blocking_call_on_an_event_loop_is_rejected(hub: FakeHub) -> None:
     async def main() -> None:
         job = enqueue_soon(hub, "tick", {})
         for wait in (job.wait_accepted, job.result_sync):
@@ -523,14 +527,14 @@ def make_draft(hub: FakeHub, **fields: Any) -> Draft:
         {"name": "sendEmail", "runIn": 5, "params": {"to": "ann"}, "to_announce": False},
     ],
 )
-def test_draft_accepts_camel_case_and_snake_case_fields(fields: dict[str, Any], hub: FakeHub) -> None:
+def test_job_draft_accepts_camel_case_and_snake_case_fields(fields: dict[str, Any], hub: FakeHub) -> None:
     job = asyncio.run(make_draft(hub, **fields).enqueue())
     (call,) = hub.enqueued
     assert (call.task, call.delay_ms, call.announce) == ("sendEmail", 5000, False)
     assert [(format_job_id(item), decode(data)) for item, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
-def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
+def test_job_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
     asyncio.run(make_draft(hub, name="where").enqueue())
     assert hub.enqueued[0].jobs == [(JobId(1), b"\x80")]
 
@@ -554,7 +558,7 @@ def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
         ({"name": "sendEmail", "params": {"to": "x" * 2000}}, ParamsInvalid, "bytes"),
     ],
 )
-def test_invalid_draft_is_rejected_on_creation(
+def test_invalid_job_draft_is_rejected_when_it_is_created(
     fields: dict[str, Any], kind: type[ZheroError], message: str, hub: FakeHub
 ) -> None:
     with pytest.raises(kind, match=message):
@@ -569,7 +573,7 @@ def test_draft_requires_a_dict(hub: FakeHub) -> None:
         Draft(hub, TASKS.get, test_draft_requires_a_dict)  # type: ignore[arg-type]
 
 
-def test_draft_copies_its_arguments_on_creation(hub: FakeHub) -> None:
+def test_job_draft_copies_its_arguments_when_it_is_created(hub: FakeHub) -> None:
     params: dict[str, Any] = {"to": "ann", "extra": [1]}
     draft = make_draft(hub, name="sendEmail", params=params)
     params["extra"].append(2)
@@ -577,7 +581,7 @@ def test_draft_copies_its_arguments_on_creation(hub: FakeHub) -> None:
     assert decode(hub.enqueued[0].jobs[0][1]) == {"to": "ann", "extra": [1]}
 
 
-def test_draft_enqueued_twice_creates_two_jobs(hub: FakeHub) -> None:
+def test_enqueuing_a_job_draft_twice_creates_two_jobs(hub: FakeHub) -> None:
     async def main() -> tuple[Job[Any], Job[Any]]:
         draft = make_draft(hub, name="where")
         return await draft.enqueue(), await draft.enqueue()
@@ -586,7 +590,7 @@ def test_draft_enqueued_twice_creates_two_jobs(hub: FakeHub) -> None:
     assert first.id != second.id
 
 
-def test_draft_keeps_its_delay_after_an_inline_run(hub: FakeHub) -> None:
+def test_job_draft_keeps_its_delay_after_it_is_run_inline(hub: FakeHub) -> None:
     async def main() -> str:
         draft = make_draft(hub, name="sendEmail", runAt=1_005_000, params={"to": "ann"})
         result: str = await draft.run()
@@ -597,18 +601,18 @@ def test_draft_keeps_its_delay_after_an_inline_run(hub: FakeHub) -> None:
     assert hub.enqueued[0].delay_ms == 5000
 
 
-def test_broadcast_draft_runs_inline_with_its_node(hub: FakeHub) -> None:
+def test_job_draft_for_a_broadcast_runs_inline_and_receives_the_node(hub: FakeHub) -> None:
     params = {"values": (1, 2)}
     assert asyncio.run(make_draft(hub, name="with_node", params=params).run()) == params
     assert hub.logged == [("here", "info")]
     assert hub.calls == []
 
 
-def test_draft_runs_a_plain_function_in_a_thread(hub: FakeHub) -> None:
+def test_job_draft_runs_a_sync_function_in_a_thread(hub: FakeHub) -> None:
     assert asyncio.run(make_draft(hub, name="where").run()) != threading.get_ident()
 
 
-def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
+def test_cancelling_a_job_draft_cancels_the_job_it_enqueued_last(hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(True)
 
     async def main() -> bool:
@@ -624,7 +628,7 @@ def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("field", [job_field.name for job_field in fields(NO_OPTIONS)])
-def test_derived_job_options_handle_every_field(field: str) -> None:
+def test_copying_job_options_handles_every_field(field: str) -> None:
     overrides: dict[str, Any] = {field: "something"}
     before = replace(NO_OPTIONS, **overrides)
     assert before.updated(priority=1) == replace(before, priority=1)

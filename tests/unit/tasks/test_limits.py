@@ -21,7 +21,7 @@ class Plan(Enum):
     PAID = "paid"
 
 
-def test_task_options_form_one_limit_before_shared_limits() -> None:
+def test_limit_built_from_task_options_is_listed_before_shared_limits() -> None:
     @zhero.task(max_running=3, rate="100/min", limits=[STRIPE])
     def charge() -> None: ...
 
@@ -43,7 +43,7 @@ def test_max_running_setting_limits_all_tasks_together() -> None:
     assert with_cluster_limit(sweep.spec, 5).limits == ()
 
 
-def test_in_order_implies_a_concurrency_of_one() -> None:
+def test_in_order_option_implies_a_concurrency_limit_of_one() -> None:
     @zhero.task(in_order=True)
     def deploy() -> None: ...
 
@@ -52,7 +52,7 @@ def test_in_order_implies_a_concurrency_of_one() -> None:
         zhero.task(in_order=True, max_running=2, name="deploy")(print)
 
 
-def test_parameter_limit_records_the_parameter_and_its_default() -> None:
+def test_limit_on_a_parameter_records_its_name_and_default_value() -> None:
     @zhero.task
     def sync(
         customer: Annotated[int, Limit(running=1)], plan: Annotated[Plan, Limit("plan", running=5)] = Plan.FREE
@@ -130,6 +130,6 @@ def test_limits_with_the_same_name_must_be_equal() -> None:
     ("rate", "starts", "per_ms"),
     [("50/s", 50, 1_000), ("100 / min", 100, 60_000), ("10/5min", 10, 300_000), ("1/day", 1, 86_400_000)],
 )
-def test_rate_is_parsed_into_starts_and_interval(rate: str, starts: int, per_ms: int) -> None:
+def test_rate_text_is_parsed_into_a_job_count_and_an_interval(rate: str, starts: int, per_ms: int) -> None:
     limit = Limit("api", rate=rate).as_core()
     assert (limit.starts, limit.per_ms, limit.burst) == (starts, per_ms, 1)

@@ -300,7 +300,7 @@ DICT_FORM: dict[str, Any] = {
 }
 
 
-def test_list_may_repeat_tasks_in_any_form(tmp_path: Path) -> None:
+def test_task_listed_repeatedly_in_any_form_is_loaded_once(tmp_path: Path) -> None:
     write(tmp_path / "one.py", one_task("one"))
     given = [listed, Listed, DICT_FORM, tmp_path, listed, listed.options(priority=3), Listed, DICT_FORM, str(tmp_path)]
     tasks = load(given)
@@ -325,7 +325,7 @@ def test_duplicate_name_error_names_both_list_positions() -> None:
         load([listed, Listed, other])
 
 
-def test_explicit_module_includes_its_imported_tasks(app: Path) -> None:
+def test_explicitly_listed_module_contributes_the_tasks_that_it_imports(app: Path) -> None:
     write(app / "one.py", one_task("one"))
     write(app / "all_tasks.py", "from one import one\nfrom zhero.tasks.task import Task\n" + one_task("two"))
     assert names(load(importlib.import_module("all_tasks"))) == ["one", "two"]
@@ -376,7 +376,9 @@ def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
     assert next(item for item in new if item.name == "two") is next(item for item in old if item.name == "two")
 
 
-def test_edit_with_same_second_and_size_is_reloaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edited_file_is_reloaded_even_with_the_same_size_and_mtime_second(
+    app: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     file = write(app / "tasks" / "one.py", one_task("one", "return 1"))
     reloader = Reloader("tasks")

@@ -64,7 +64,7 @@ async def run(task: Any) -> Any:
 
 
 @pytest.mark.parametrize("task", [waits, plain])
-def test_run_is_wrapped_by_all_middleware_in_order(task: Any) -> None:
+def test_job_is_wrapped_by_all_middleware_in_order(task: Any) -> None:
     assert asyncio.run(run(task)) == "set by the middleware"
     assert [f"outer {task.name}", "inner", "runs", "inner ends", "outer ends"] == SEEN
 
@@ -133,7 +133,7 @@ ENQUEUE_METHODS = {
 
 
 @pytest.mark.parametrize("method", ENQUEUE_METHODS)
-def test_headers_set_at_enqueue_reach_the_run(method: str) -> None:
+def test_headers_set_when_enqueuing_are_available_to_the_running_job(method: str) -> None:
     async def main() -> None:
         async with TestNode([traced], middleware=[outer, Traced("node")]) as node:
             assert await (await ENQUEUE_METHODS[method](node)).result(timeout=10) == HEADERS
@@ -147,7 +147,7 @@ def test_headers_set_at_enqueue_reach_the_run(method: str) -> None:
     assert runs == ["outer traced", "run node sent with traced", "run own sent with traced"]
 
 
-def test_batch_enters_the_enqueue_hook_once() -> None:
+def test_enqueue_hook_is_called_once_for_a_whole_batch() -> None:
     async def main() -> None:
         async with TestNode([traced]):
             jobs = await traced.options(run_in=0.01).enqueue_many([{}, {}])
@@ -158,7 +158,7 @@ def test_batch_enters_the_enqueue_hook_once() -> None:
     assert SEEN[:2] == ["enqueue own traced 2 True", "accepted own"]
 
 
-def test_enqueue_hook_sees_a_refusal() -> None:
+def test_enqueue_hook_sees_the_error_when_a_job_is_refused() -> None:
     async def main() -> None:
         async with TestNode([plain], middleware=[Traced("node")]) as node:
             with pytest.raises(zhero.TaskNotFound):
@@ -169,7 +169,7 @@ def test_enqueue_hook_sees_a_refusal() -> None:
     assert SEEN == ["enqueue node unknown 1 False", "refused TaskNotFound"]
 
 
-def test_carry_restores_context_variables_on_retries() -> None:
+def test_carry_middleware_restores_context_variables_on_retries() -> None:
     async def main() -> None:
         async with TestNode([greets]):
             LANGUAGE.set("français")
@@ -185,7 +185,7 @@ def greets_in_child() -> tuple[str, dict[str, str]]:
     return LANGUAGE.get(), zhero.current().headers
 
 
-def test_carry_reaches_a_child_process() -> None:
+def test_carry_middleware_passes_context_variables_to_a_child_process() -> None:
     async def main() -> None:
         async with TestNode([greets_in_child]):
             LANGUAGE.set("dansk")
@@ -194,7 +194,7 @@ def test_carry_reaches_a_child_process() -> None:
     asyncio.run(main())
 
 
-def test_carry_works_without_asyncio() -> None:
+def test_carry_middleware_works_without_asyncio() -> None:
     node = TestNode([greets])
     node.start()
     try:
@@ -221,7 +221,7 @@ def test_invalid_headers_are_rejected_before_enqueueing(value: Any, message: str
     asyncio.run(main())
 
 
-def test_task_and_carry_reject_invalid_middleware_arguments() -> None:
+def test_invalid_middleware_and_duplicate_context_variables_are_rejected() -> None:
     with pytest.raises(zhero.TaskInvalid, match="middleware="):
         zhero.task(middleware=[Traced])(lambda: None)
     with pytest.raises(zhero.ConfigError, match="distinct names"):

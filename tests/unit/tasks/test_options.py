@@ -169,16 +169,16 @@ def test_retries_option_is_parsed() -> None:
 
 
 @pytest.mark.parametrize("given", [None, 0, 1, 2])
-def test_backups_accepts_none_and_zero_to_two(given: int | None) -> None:
+def test_backups_option_accepts_none_and_the_numbers_zero_to_two(given: int | None) -> None:
     assert options.build_definition({"name": "tick", "backups": given}, "task tick").spec.backups == given
 
 
 @pytest.mark.parametrize(("given", "once"), [("at_least_once", False), ("at_most_once", True)])
-def test_delivery_sets_the_at_most_once_flag(given: str, once: bool) -> None:
+def test_delivery_option_sets_the_at_most_once_flag(given: str, once: bool) -> None:
     assert options.build_definition({"name": "tick", "delivery": given}, "task tick").spec.once is once
 
 
-def test_at_most_once_conflicts_with_retries() -> None:
+def test_at_most_once_delivery_cannot_be_combined_with_retries() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once' .* retries=3:"):
         options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
     assert options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
@@ -190,7 +190,7 @@ def test_periodic_task_requires_a_backup() -> None:
     assert options.build_definition({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
-def test_max_running_creates_a_limit_except_for_broadcasts() -> None:
+def test_max_running_option_creates_a_limit_but_is_rejected_for_broadcasts() -> None:
     assert options.build_definition({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )

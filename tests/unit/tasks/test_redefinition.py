@@ -59,12 +59,12 @@ def test_rerun_notebook_cell_replaces_the_task(node: FakeNode) -> None:
     assert list(node.tasks) == ["price", "other"]
 
 
-def test_new_task_is_not_added_to_the_node(node: FakeNode) -> None:
+def test_defining_a_new_task_does_not_add_it_to_the_node(node: FakeNode) -> None:
     run_cell(notebook(), 107)
     assert node.tasks == {}
 
 
-def test_same_name_defined_elsewhere_replaces_nothing(node: FakeNode) -> None:
+def test_task_with_the_same_name_defined_elsewhere_does_not_replace_the_original(node: FakeNode) -> None:
     namespace = notebook()
     first = run_cell(namespace, 119)
     node.set_tasks([first])

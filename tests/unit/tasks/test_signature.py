@@ -220,12 +220,12 @@ def by_position(to: str, /) -> None: ...
         (5, "cannot inspect the function's parameters"),
     ],
 )
-def test_function_with_unreachable_parameters_is_rejected(function: Any, message: str) -> None:
+def test_function_with_parameters_that_would_never_be_passed_is_rejected(function: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Signature(function)
 
 
-def test_optional_parameters_after_params_are_allowed() -> None:
+def test_optional_parameters_may_follow_the_params_parameter() -> None:
     def lenient(params: dict[str, Any], more: int = 3, *rest: int) -> int:
         return more
 

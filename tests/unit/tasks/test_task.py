@@ -151,7 +151,7 @@ def test_object_definition_may_have_other_attributes() -> None:
     assert asyncio.run(defined_task.call({}, None)) == "hello"
 
 
-def test_task_from_accepts_tasks_and_task_classes() -> None:
+def test_tasks_and_task_classes_are_accepted_as_task_definitions() -> None:
     assert task_from(add) is add
     assert isinstance(task_from(Clean), Clean)
 
@@ -183,7 +183,7 @@ def test_unknown_option_error_suggests_the_closest_name() -> None:
         task_from(SimpleNamespace(**DICT_FORM, frequncy=5))
 
 
-def test_frequency_in_seconds_error_names_task_and_option() -> None:
+def test_error_for_a_frequency_in_seconds_names_the_task_and_option() -> None:
     with pytest.raises(TaskInvalid, match=r"task tick: frequency=5: .*milliseconds"):
 
         @task(frequency=5)
@@ -218,7 +218,7 @@ def test_class_without_name_or_run_fails_at_instantiation() -> None:
 
 
 @pytest.mark.parametrize("wrong", [5, "sayHi", None, len, lambda: None])
-def test_task_from_rejects_other_objects(wrong: object) -> None:
+def test_objects_that_do_not_define_a_task_are_rejected(wrong: object) -> None:
     with pytest.raises(TaskInvalid):
         task_from(wrong)
 
@@ -352,7 +352,7 @@ def test_child_process_finds_the_task_by_import_path(defined_task: Task, params:
     assert find_function(source)(params) == result
 
 
-def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
+def test_task_defined_as_a_dict_with_params_cannot_run_in_a_process() -> None:
     defined_task = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate the function with"):
         defined_task.handler(None)
@@ -362,14 +362,14 @@ def takes_params(params: dict[str, Any]) -> int:
     return len(params)
 
 
-def test_handler_carries_mode_timeout_and_retries() -> None:
+def test_handler_has_the_execution_mode_timeout_and_retries_of_its_task() -> None:
     handler = send_email.handler(None)
     assert (handler.name, handler.mode, handler.timeout_ms, handler.retries) == ("send_email", "async", 30_000, 5)
     assert handler.source is None
     assert asyncio.run(handler.call({"to": "ann"})) == "ann: hi"
 
 
-def test_handler_passes_the_node_as_api(hub: FakeHub) -> None:
+def test_handler_passes_the_node_as_the_api_argument(hub: FakeHub) -> None:
     assert task_from(DICT_FORM).handler(hub).call({"a": 1}) == "hi {'a': 1}"
     assert hub.logged == [("hi", "green")]
 
@@ -438,7 +438,7 @@ def test_inline_run_propagates_exceptions() -> None:
         asyncio.run(fail.run())
 
 
-def test_inline_run_passes_the_node_as_api(hub: FakeHub) -> None:
+def test_running_a_task_inline_passes_the_node_as_the_api_argument(hub: FakeHub) -> None:
     defined_task = task_from(DICT_FORM)
     assert defined_task.run(a=1) == "hi {'a': 1}"
     assert defined_task.run({"a": 1}) == "hi {'a': 1}"
@@ -448,7 +448,7 @@ def test_inline_run_passes_the_node_as_api(hub: FakeHub) -> None:
     assert (len(hub.logged), len(other.logged)) == (2, 2)
 
 
-def test_class_run_accepts_an_explicit_or_implicit_node(hub: FakeHub) -> None:
+def test_run_method_of_a_task_class_accepts_an_explicit_or_implicit_node(hub: FakeHub) -> None:
     class Hi(Task):
         name = "hi"
 
@@ -471,7 +471,7 @@ def test_task_uses_the_only_running_node(hub: FakeHub) -> None:
     assert [(f"{job_id:032x}", decode(data)) for job_id, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
-def test_task_uses_the_node_chosen_with_on(hub: FakeHub) -> None:
+def test_task_uses_the_node_passed_to_its_on_method(hub: FakeHub) -> None:
     other = FakeHub()
     asyncio.run(send_email.on(other).enqueue("ann"))
     assert (len(hub.calls), len(other.calls)) == (0, 1)
@@ -489,12 +489,12 @@ def test_task_uses_the_node_of_the_current_job(hub: FakeHub) -> None:
     assert (len(hub.calls), len(other.calls)) == (0, 1)
 
 
-def test_enqueue_without_a_node_raises_not_bound() -> None:
+def test_enqueuing_without_a_running_node_raises_notbound() -> None:
     with pytest.raises(NotBound, match="task send_email: no node is running in this process; start one"):
         asyncio.run(send_email.enqueue("ann"))
 
 
-def test_enqueue_with_several_nodes_raises_not_bound(hub: FakeHub) -> None:
+def test_enqueuing_while_several_nodes_are_running_raises_notbound(hub: FakeHub) -> None:
     other = FakeHub()
     running_nodes.append(other)
     try:

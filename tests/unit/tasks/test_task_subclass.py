@@ -9,7 +9,7 @@ from zhero.tasks.internals import TaskInternals
 from zhero.testing import TestNode
 
 
-def test_subclass_may_reuse_every_name_of_task():
+def test_subclass_may_reuse_the_method_names_of_the_task_base_class():
     attributes = {**vars(TaskInternals), **vars(zhero.Task)}
     methods = [name for name, value in attributes.items() if hasattr(value, "__get__") and name[:2] != "__"]
     names = {*methods, "_function", "_signature", "_definition", "_hub", "function_name"} - {"run", "enqueue"}
@@ -27,7 +27,7 @@ def test_subclass_may_reuse_every_name_of_task():
     assert asyncio.run(main()) == [task.run(1)] * 2 == [len(names) + 1] * 2
 
 
-def test_current_works_inside_run():
+def test_current_job_is_available_when_a_task_runs_inline():
     @zhero.task
     async def resume():
         await zhero.current().save(3)

@@ -92,7 +92,7 @@ def record_rounds(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Mea
     return calls, columns
 
 
-def test_rounds_alternate_order_and_discard_warm_up() -> None:
+def test_rounds_alternate_their_order_and_the_warm_up_round_is_discarded() -> None:
     calls, (first, second) = record_rounds(Plan(jobs=1, repeats=3, seconds=60))
     assert calls == ["baseline", "subject"] * 2 + ["subject", "baseline"] + ["baseline", "subject"]
     assert first.subject == [4, 5, 8]
@@ -100,13 +100,13 @@ def test_rounds_alternate_order_and_discard_warm_up() -> None:
     assert second.baseline == [10, 10, 10]
 
 
-def test_first_round_counts_without_warm_up() -> None:
+def test_first_round_is_measured_when_warm_up_is_disabled() -> None:
     calls, (first, _) = record_rounds(Plan(jobs=1, repeats=1, seconds=60), warm_up=False)
     assert calls == ["baseline", "subject"]
     assert first.subject == [2]
 
 
-def test_minimum_rounds_run_after_time_limit() -> None:
+def test_minimum_number_of_rounds_runs_even_after_the_time_limit() -> None:
     _, (first, _) = record_rounds(Plan(jobs=1, repeats=50, seconds=0))
     assert len(first.subject) == 3
 

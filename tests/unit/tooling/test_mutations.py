@@ -19,7 +19,7 @@ def test_every_mutation_still_applies(name: str) -> None:
     compile(text, str(file), "exec")
 
 
-def test_every_guarantee_has_line_mutations() -> None:
+def test_every_guarantee_is_covered_by_a_single_line_mutation() -> None:
     assert len(LINES) >= LEAST_COUNT
     assert {mutation.guarantee for mutation in LINES.values()} == GUARANTEES
 

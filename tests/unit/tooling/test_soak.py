@@ -17,7 +17,7 @@ def python_trial(code: str) -> Trial:
     return Trial([sys.executable, "-c", code], {"WHAT": "a b"})
 
 
-def test_each_trial_prints_as_a_repeatable_command() -> None:
+def test_each_trial_is_printed_as_a_command_that_reproduces_it() -> None:
     assert str(seeds(7, 2)).endswith("-m zhero.sim --seeds 60 --from 7 --jobs 2")
     assert str(chaos(7, 2)).endswith("-m tests.chaos --rounds 1 --seed 7")
     assert str(partitions(7, 2)).startswith("SEED=7 ROUNDS=1 ")

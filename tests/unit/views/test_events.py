@@ -169,7 +169,7 @@ def test_engine_event_converts_to_the_expected_public_event(source: Any, expecte
     ],
     ids=str,
 )
-def test_owner_failover_and_replication_log_lines(source: Any, level: int, text: str) -> None:
+def test_leader_and_failover_events_produce_the_expected_log_lines(source: Any, level: int, text: str) -> None:
     assert format_event(source) == (level, text)
 
 
@@ -226,7 +226,7 @@ def test_full_buffer_drops_oldest_events_and_counts_them() -> None:
     asyncio.run(main())
 
 
-def test_take_returns_unread_events_without_waiting() -> None:
+def test_take_method_returns_unread_events_without_waiting() -> None:
     events = Events(buffer=2)
     assert events.take() == []
     for number in range(3):

@@ -150,7 +150,7 @@ def test_deeply_nested_value_is_truncated() -> None:
     assert json.dumps(to_json_value(deep)).count("[") < 200
 
 
-def test_cluster_view_has_members_owner_and_schedules() -> None:
+def test_cluster_view_shows_the_members_the_leader_and_the_schedules() -> None:
     status = ClusterStatus(
         members=[MemberStatus(MEMBER, True, 8, 2, ["sayHello"])],
         queues={"global": 1, "local": 0, "delayed": 2, "processing": 2},

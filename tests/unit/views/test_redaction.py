@@ -43,7 +43,7 @@ def test_longest_overlapping_value_is_redacted_completely() -> None:
     assert Redactor({"a": "secret", "b": "secret-and-more"}, ["a", "b"]).redact("secret-and-more") == HIDDEN
 
 
-def test_partial_value_at_a_truncated_end_is_redacted() -> None:
+def test_sensitive_value_cut_off_by_truncation_is_still_redacted() -> None:
     redactor = Redactor({"token": "abcdefgh"}, ["token"])
     assert redactor.redact("it was abcde", "end") == f"it was {HIDDEN}"
     assert redactor.redact("fgh it was", "begin") == f"{HIDDEN} it was"
@@ -81,7 +81,7 @@ def test_invalid_sensitive_option_is_rejected(invalid: Any) -> None:
         def send(**values: str) -> None: ...
 
 
-def test_every_task_form_publishes_its_sensitive_names() -> None:
+def test_every_kind_of_task_definition_exposes_its_sensitive_argument_names() -> None:
     class Send(zhero.Task):
         name = "send"
         sensitive = ("token",)

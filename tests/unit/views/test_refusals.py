@@ -62,7 +62,7 @@ def test_every_refusal_has_an_exception() -> None:
         assert isinstance(error_from_refusal(Refused(reason, "x")), ZheroError)
 
 
-def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:
+def test_notaccepted_error_contains_the_job_id(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, "")
     with pytest.raises(NotAccepted, match="may still run") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))
@@ -72,7 +72,7 @@ def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:
     assert caught.value.job_id in str(caught.value)
 
 
-def test_not_accepted_batch_has_all_job_ids(hub: FakeHub) -> None:
+def test_notaccepted_error_for_a_batch_contains_all_job_ids(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, format_job_id(JobId(1)))
     with pytest.raises(NotAccepted, match=f"3 jobs, of which the first is {1:032x}") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}, {}, {}]))
@@ -80,7 +80,7 @@ def test_not_accepted_batch_has_all_job_ids(hub: FakeHub) -> None:
     assert caught.value.job_id == caught.value.job_ids[0]
 
 
-def test_not_accepted_periodic_run_has_the_id_from_the_owner(hub: FakeHub) -> None:
+def test_notaccepted_error_for_a_periodic_task_has_the_id_from_the_leader(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, format_job_id(JobId(99)))
     with pytest.raises(NotAccepted) as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))

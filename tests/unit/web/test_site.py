@@ -139,7 +139,7 @@ def post_action(application: Any, action: str, **payload: Any) -> Reply:
         ("127.0.0.1", {"host": "localhost"}, "1.0", 403),
     ],
 )
-def test_local_admits_only_a_browser_on_this_machine(
+def test_local_access_policy_admits_only_a_browser_on_this_machine(
     hub: EngineHub, client: str | None, headers: dict[str, str], version: str, status: int
 ) -> None:
     for path in ("/api/overview", "/"):
@@ -164,7 +164,7 @@ def test_login_cookie_works_on_another_worker(hub: EngineHub) -> None:
     assert send_request(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
 
 
-def test_metrics_are_open_unless_they_have_a_token(hub: EngineHub) -> None:
+def test_metrics_are_public_unless_a_metrics_token_is_configured(hub: EngineHub) -> None:
     assert send_request(app(hub), "/metrics", headers={"host": "x"}).status == 200
     closed, headers = app(hub, metrics_token="m" * 16), {"authorization": f"Bearer {'m' * 16}"}
     assert send_request(closed, "/metrics").status == 403
@@ -178,7 +178,7 @@ def test_unusable_token_is_refused(options: dict[str, Any]) -> None:
         app(**options)
 
 
-def test_backlog_separates_paused_jobs_from_ready_ones(hub: EngineHub) -> None:
+def test_backlog_metric_counts_paused_and_ready_jobs_separately(hub: EngineHub) -> None:
     hub.node.enqueue("mail", 5)  # two of them are assigned
     assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in send_request(app(hub), "/metrics").body
     post_action(app(hub), "pause", task="mail")
@@ -188,18 +188,18 @@ def test_backlog_separates_paused_jobs_from_ready_ones(hub: EngineHub) -> None:
     assert 'zhero_jobs{state="ready"} 0' in lines
 
 
-def test_wait_of_a_finished_job_is_observed(hub: EngineHub) -> None:
+def test_wait_time_of_a_finished_job_is_recorded_in_the_metrics(hub: EngineHub) -> None:
     hub.node.finished(hub.put({}), Disposition.DONE, Outcome(Status.SUCCEEDED))
     assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in send_request(app(hub), "/metrics").body
 
 
-def test_series_start_at_zero(hub: EngineHub) -> None:
+def test_metric_series_start_at_zero(hub: EngineHub) -> None:
     lines = send_request(app(hub), "/metrics").body.decode().splitlines()
     assert 'zhero_jobs_ended_total{task="mail",node="n1",status="failed"} 0' in lines
     assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
 
-def test_allow_and_read_only_functions_control_access(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
+def test_custom_functions_decide_who_may_view_and_who_may_act(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
     async def allow(request: Any) -> str | None:
         return request.scope.get("user")
 
@@ -271,7 +271,7 @@ def test_get_request_cannot_run_an_action(hub: EngineHub) -> None:
 # --- probes and metrics -----------------------------------------------------------------------------------------------
 
 
-def test_probes_need_no_token_and_send_no_queries(hub: EngineHub) -> None:
+def test_health_probes_need_no_token_and_do_not_query_the_cluster(hub: EngineHub) -> None:
     for path in ("/live", "/ready"):
         assert send_request(app(hub), path, client="10.0.0.7", headers={"host": "10.0.0.9"}).status == 200
     assert send_request(app(), "/live").status == 200
@@ -394,7 +394,7 @@ def test_bulk_action_respects_the_filter(hub: EngineHub) -> None:
     assert hub.node.status().dead == 1
 
 
-def test_pause_enqueue_cancel_and_schedule_actions_work(hub: EngineHub) -> None:
+def test_dashboard_can_pause_enqueue_and_cancel_jobs_and_stop_schedules(hub: EngineHub) -> None:
     dashboard = app(hub)
     hub.node.enqueue("mail", 2)  # Fill both worker slots.
     assert post_action(dashboard, "pause", task="mail", minutes=5).json == {"done": []}
@@ -521,7 +521,7 @@ def test_builtin_server_rejects_malformed_requests(hub: EngineHub, request_: byt
     assert received.endswith(b"\r\n\r\n") == request_.startswith(b"HEAD")
 
 
-def test_builtin_server_reuses_limits_and_closes_connections(hub: EngineHub) -> None:
+def test_builtin_server_keeps_connections_alive_and_limits_their_number(hub: EngineHub) -> None:
     live = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
     async def main() -> None:
@@ -543,6 +543,6 @@ def test_builtin_server_reuses_limits_and_closes_connections(hub: EngineHub) -> 
     asyncio.run(main())
 
 
-def test_unknown_job_raises_job_not_found(hub: EngineHub) -> None:
+def test_unknown_job_raises_jobnotfound(hub: EngineHub) -> None:
     with pytest.raises(JobNotFound):
         asyncio.run(hub.job("nothing"))

@@ -16,7 +16,7 @@ from zhero.core.schema.requests import AwaitResult, Call, Enqueue, Refusal, Refu
     [Limits(jobs_max=10), Limits(jobs_max_bytes=10), Limits(waiters_max_count=5)],
     ids=["jobs", "bytes", "calls"],
 )
-def test_calls_queued_before_joining_are_limited(limits: Limits) -> None:
+def test_number_of_calls_queued_before_the_node_joins_is_limited(limits: Limits) -> None:
     cluster = Cluster(limits)
     a = cluster.start("a", "absent")
     a.define(T)
@@ -37,7 +37,7 @@ def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
     assert len(a.answer.detail) < 1_000
 
 
-def test_queued_calls_release_capacity_after_node_starts_alone() -> None:
+def test_queued_calls_release_their_capacity_once_the_node_starts_without_peers() -> None:
     cluster = Cluster(Limits(jobs_max=10, solo_after_ms=1_000))
     a = cluster.start("a", "absent")
     a.define(T)

@@ -30,7 +30,7 @@ def live_jobs(node: Node, name: str) -> list[JobId]:
     )
 
 
-def test_schedule_replaces_the_one_with_the_same_name() -> None:
+def test_new_schedule_replaces_the_schedule_that_has_the_same_name() -> None:
     node = Node(SPEC, capacity=4)
     first, other = enqueue_schedule(node, "a"), enqueue_schedule(node, "b")
     second = enqueue_schedule(node, "a")
@@ -40,7 +40,7 @@ def test_schedule_replaces_the_one_with_the_same_name() -> None:
     assert first not in node.started_jobs
 
 
-def test_running_schedule_job_is_replaced_by_its_successor() -> None:
+def test_running_job_of_a_schedule_is_replaced_by_the_next_job() -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
@@ -54,7 +54,7 @@ def test_running_schedule_job_is_replaced_by_its_successor() -> None:
 
 
 @pytest.mark.parametrize("change", ["changed", "removed"])
-def test_successor_is_refused_after_the_schedule_changed(change: str) -> None:
+def test_next_job_of_a_schedule_is_refused_if_the_schedule_has_changed(change: str) -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
@@ -70,7 +70,7 @@ def test_successor_is_refused_after_the_schedule_changed(change: str) -> None:
     assert live_jobs(node, "a") == changed
 
 
-def test_schedule_names_survive_the_death_of_the_owner() -> None:
+def test_schedule_can_still_be_replaced_by_name_after_the_leader_dies() -> None:
     cluster = form_cluster("a", "b", "c", specs=(SPEC,))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)

@@ -67,7 +67,7 @@ def node_with_jobs_in_every_state() -> Node:
 # --- lists and counts -------------------------------------------------------------------------------------------------
 
 
-def test_listing_has_each_live_job_once_and_matches_the_counts() -> None:
+def test_listing_contains_each_unfinished_job_once_and_matches_the_queue_counts() -> None:
     node = node_with_jobs_in_every_state()
     infos = node.jobs()
     states = sorted(info.state.value for info in infos)
@@ -179,7 +179,7 @@ def test_tracebacks_count_towards_the_page_size() -> None:
     assert all(sum(part) <= 10_000 for part in pages)
 
 
-def test_repeated_request_during_a_listing_returns_each_job_once() -> None:
+def test_each_job_is_listed_once_even_if_the_request_is_resent() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=1_000))
     jobs = node.enqueue("mail", 30)
     listed_jobs: list[JobId] = []
@@ -281,7 +281,7 @@ def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     assert node.ask(FindJob(NO_JOB, "order-18")) == Refused(Refusal.UNKNOWN_JOB, "order-18")
 
 
-def test_jobs_with_custom_ids_leak_no_headers() -> None:
+def test_headers_of_jobs_with_custom_ids_are_not_retained() -> None:
     node = Node(MAIL, capacity=5)
     for number in range(10):
         job = keyed_id("mail", str(number))
@@ -318,7 +318,7 @@ def test_caller_that_stopped_waiting_gets_no_result() -> None:
     assert list(node.answers) == [first + 1]
 
 
-def test_dead_letter_outcome_outlives_the_result_ttl() -> None:
+def test_outcome_of_a_dead_letter_is_kept_after_the_result_ttl() -> None:
     node = Node(replace(MAIL, result_ttl_ms=100), capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, Disposition.DEAD)
@@ -345,7 +345,7 @@ def test_repeated_client_request_is_answered_once() -> None:
     assert node.messages == [ClientResponse(7, JobResult(second, SUCCESS))]
 
 
-def test_equal_refs_of_different_callers_do_not_collide() -> None:
+def test_requests_of_different_callers_may_use_the_same_reference_number() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     for client in ("one", "two"):
@@ -379,7 +379,7 @@ def test_number_of_waiting_callers_is_limited() -> None:
         (Disposition.DEAD, False),
     ],
 )
-def test_cancel_answer_depends_on_how_the_run_finished(disposition: Disposition, cancelled: bool) -> None:
+def test_reply_to_a_cancel_call_depends_on_how_the_job_finished(disposition: Disposition, cancelled: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     assert node.ask(CancelJob(job)) is None
@@ -439,7 +439,7 @@ def test_statistics_count_the_child_jobs_of_a_broadcast() -> None:
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
-def test_status_shows_the_wait_of_the_oldest_ready_job() -> None:
+def test_status_shows_how_long_the_oldest_ready_job_has_waited() -> None:
     node = Node(MAIL, capacity=0)
     assert node.status().waits_ms == 0
     node.enqueue("mail", 1)
@@ -504,7 +504,7 @@ def test_schedule_has_a_due_time_only_while_it_waits() -> None:
     assert (schedule.due_in_ms, schedule.stopped) == (None, True)
 
 
-def test_task_with_ready_jobs_and_no_member_is_reported_missing() -> None:
+def test_undefined_task_that_has_ready_jobs_is_reported_as_missing() -> None:
     node = Node(MAIL, SMS)
     ready, cancelled = node.enqueue("mail", 2)
     (delayed,) = node.enqueue("sms", delay_ms=100)

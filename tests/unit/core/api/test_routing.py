@@ -50,7 +50,7 @@ def three_members(run_duration_ms: int | None = 20, limits: Limits | None = None
 
 
 @ON_EACH_MEMBER
-def test_delayed_job_from_any_node_goes_to_the_owner(name: str) -> None:
+def test_delayed_job_from_any_node_goes_to_the_delayed_queue_owner(name: str) -> None:
     cluster, a, _, _ = three_members()
     peer = cluster.peers[name]
     (job,) = peer.put("t", delay_ms=1_000)
@@ -65,7 +65,7 @@ def test_delayed_job_from_any_node_goes_to_the_owner(name: str) -> None:
 
 
 @ON_EACH_MEMBER
-def test_custom_id_is_one_job_across_all_nodes(name: str) -> None:
+def test_same_custom_id_creates_one_job_across_all_nodes(name: str) -> None:
     cluster, _, _, _ = three_members()
     job = keyed_id("t", "invoice")
     call = Enqueue("t", [(job, NO_PARAMS)], keyed=True)
@@ -115,7 +115,7 @@ def test_any_node_can_await_or_cancel_the_next_occurrence(name: str) -> None:
     assert number not in {item.run.number for item in cluster.started_runs}
 
 
-def test_new_owner_answers_calls_made_while_the_old_one_died() -> None:
+def test_new_leader_answers_calls_that_were_made_during_the_failover() -> None:
     cluster, _, b, c = three_members()
     cluster.kill("a")
     put_at_ms = cluster.now_ms
@@ -129,7 +129,7 @@ def test_new_owner_answers_calls_made_while_the_old_one_died() -> None:
     )  # The time spent waiting counts towards the delay.
 
 
-def test_enqueue_times_out_if_the_owner_is_blocked() -> None:
+def test_enqueuing_a_delayed_job_times_out_if_the_leader_is_stalled() -> None:
     cluster, a, b, _ = three_members(limits=Limits(accept_timeout_ms=2_000))
     a.blocked_since_ms = cluster.now_ms
     (job,) = b.put("t", delay_ms=100)
@@ -139,7 +139,7 @@ def test_enqueue_times_out_if_the_owner_is_blocked() -> None:
     assert not cluster.runs_of([job])
 
 
-def test_job_that_a_blocked_owner_may_have_is_not_refused() -> None:
+def test_enqueue_call_times_out_if_a_stalled_leader_may_have_the_job() -> None:
     cluster, a, b, c = three_members(run_duration_ms=60_000, limits=Limits(jobs_max=4, accept_timeout_ms=20_000))
     b.put("t", 4, delay_ms=0)
     (job,) = c.put("t", delay_ms=15_000)
@@ -181,7 +181,7 @@ def test_invalid_call_is_refused_without_forwarding() -> None:
 
 
 @ON_EACH_MEMBER
-def test_any_node_gets_a_result_before_and_after_the_finish(name: str) -> None:
+def test_any_node_can_request_a_result_before_or_after_the_job_finishes(name: str) -> None:
     cluster, _, b, _ = three_members(run_duration_ms=200)
     jobs = b.put("t", 6)
     cluster.run(20)
@@ -249,7 +249,7 @@ def test_any_node_can_cancel_a_broadcast(name: str) -> None:
 
 
 @ON_EACH_MEMBER
-def test_unknown_job_is_refused_promptly_in_a_stable_cluster(name: str) -> None:
+def test_calls_about_an_unknown_job_are_refused_promptly_in_a_stable_cluster(name: str) -> None:
     cluster, _, _, _ = three_members()
     peer = cluster.peers[name]
     job = JobId(12345)
@@ -283,7 +283,7 @@ def test_results_survive_the_death_of_their_primary() -> None:
     assert len(cluster.runs_of(jobs)) == 40
 
 
-def test_blocked_member_does_not_delay_known_results() -> None:
+def test_stalled_member_does_not_delay_results_that_other_members_have() -> None:
     cluster, a, b, c = three_members(run_duration_ms=10)
     (job,) = b.put("t")
     cluster.run(100)
@@ -293,7 +293,7 @@ def test_blocked_member_does_not_delay_known_results() -> None:
 
 
 @pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # Until the run has finished, and longer.
-def test_moved_job_is_found_despite_a_blocked_member(blocked_ms: int) -> None:
+def test_moved_job_is_found_although_a_member_is_stalled(blocked_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=14_000)
     a, b, c, _ = cluster.peers.values()
     a.define()
@@ -313,7 +313,7 @@ def test_moved_job_is_found_despite_a_blocked_member(blocked_ms: int) -> None:
     assert isinstance(answer, JobResult)
 
 
-def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
+def test_leader_repeats_a_job_lookup_after_its_leadership_is_confirmed() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=10)
     a, b = cluster.peers.values()
     (job,) = a.put("t", delay_ms=30_000)
@@ -331,7 +331,7 @@ def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     assert isinstance(a.replies[ref], JobResult)
 
 
-def test_unrelated_death_does_not_repeat_a_result_request() -> None:
+def test_result_request_is_not_resent_when_an_unrelated_member_dies() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
     _, b, c, _ = cluster.peers.values()
     jobs = b.put("t", 3)
@@ -369,7 +369,7 @@ def test_cluster_query_is_sent_to_each_member_once() -> None:
     assert status.unreachable == []
 
 
-def test_repeated_query_ignores_earlier_answers() -> None:
+def test_repeated_query_does_not_reuse_the_replies_to_the_earlier_query() -> None:
     cluster, a, b, _ = three_members(run_duration_ms=None)
     job = cluster.new_id()
     b.stopped = True  # Its answer is late.

@@ -36,7 +36,7 @@ def redefine(peer: Peer, tick: TaskSpec) -> None:
     peer.define(T, ONCE, ALL, tick)
 
 
-def test_owners_definition_wins_among_equal_versions() -> None:
+def test_leaders_task_definition_wins_if_the_versions_are_equal() -> None:
     cluster = form_cluster("a", "b", "c", specs=(SLOW,))
     a, b, c = cluster.peers.values()
     assert a.is_owner
@@ -106,7 +106,7 @@ def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_task_table_hash_matches_the_first_release() -> None:
+def test_task_table_hash_is_unchanged_since_the_first_release() -> None:
     table = (TaskSpec("tick", frequency_ms=1_000, sensitive=("token",)), TaskSpec("h\xe9\ud800", backups=2))
     assert member_list.hash_task_table({spec.name: spec for spec in table}) == 6905661383838786143
 

@@ -91,7 +91,7 @@ def test_key_depends_on_the_task_and_the_parameter_names() -> None:
 # --- keep and raise ---------------------------------------------------------------------------------------------------
 
 
-def test_keep_returns_the_first_job_until_it_finishes() -> None:
+def test_keep_policy_returns_the_first_job_until_that_job_finishes() -> None:
     node = Node(KEEP, capacity=10)
     first, existed = enqueue_one(node, "keep", customer=7, text="a")
     assert not existed
@@ -112,7 +112,7 @@ def test_duplicate_emits_an_event() -> None:
     assert node.events == [JobMerged(first, "keep", announce=True, replaced=False)]
 
 
-def test_repeated_call_is_not_treated_as_a_duplicate() -> None:
+def test_resent_enqueue_call_is_not_treated_as_a_duplicate() -> None:
     node = Node(KEEP, RAISE, capacity=10)
     for task in ("keep", "raise"):
         job = node.new_id()
@@ -129,7 +129,7 @@ def test_job_being_cancelled_does_not_block_duplicates() -> None:
     assert enqueue_one(node, "keep", customer=7)[1] is False
 
 
-def test_raise_refuses_a_duplicate_with_the_first_jobs_id() -> None:
+def test_raise_policy_refuses_a_duplicate_and_names_the_existing_job() -> None:
     node = Node(RAISE, capacity=10)
     first, _ = enqueue_one(node, "raise", customer=7)
     second = Enqueue("raise", [(node.new_id(), params(customer=7))])
@@ -155,7 +155,7 @@ def test_batch_with_duplicates_is_merged_or_refused_as_a_whole() -> None:
     assert len(delayed.shard) == 3
 
 
-def test_finished_job_blocks_duplicates_within_its_window() -> None:
+def test_finished_job_blocks_duplicates_until_its_uniqueness_period_ends() -> None:
     node = Node(PER, capacity=10)
     first, _ = enqueue_one(node, "per", customer=7)
     node.tick(10_000)
@@ -177,7 +177,7 @@ def test_failed_or_cancelled_job_does_not_block_duplicates(disposition: Disposit
     assert enqueue_one(node, "per", customer=7)[1] is False
 
 
-def test_call_can_set_its_own_rule_or_a_custom_id() -> None:
+def test_enqueue_call_can_set_its_own_uniqueness_rule_or_a_custom_id() -> None:
     """A rule given in the call applies only to that call, and a custom id bypasses deduplication."""
     node = Node(KEEP, TaskSpec("t"), capacity=10)
     arguments = params(customer=7)
@@ -197,7 +197,7 @@ REPLACE = TaskSpec("replace", unique=UniqueRule(("customer",), "replace", max_wa
 AGAIN = TaskSpec("again", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), "again"))
 
 
-def test_replace_uses_the_newest_arguments_and_delay() -> None:
+def test_replace_policy_uses_the_newest_arguments_and_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
     node.tick(4_000)
@@ -209,7 +209,7 @@ def test_replace_uses_the_newest_arguments_and_delay() -> None:
     assert params_of(node, first) == params(customer=7, text="b")
 
 
-def test_max_wait_limits_repeated_replacement() -> None:
+def test_repeatedly_replaced_job_starts_after_the_maximum_wait() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, number=0)
     for number in range(1, 15):
@@ -221,7 +221,7 @@ def test_max_wait_limits_repeated_replacement() -> None:
     assert enqueue_one(node, "replace", 5_000, customer=7, number=15)[1] is False
 
 
-def test_replace_moves_a_job_between_ready_and_delayed() -> None:
+def test_replace_policy_moves_a_job_between_the_ready_and_delayed_states() -> None:
     node = Node(REPLACE, capacity=1)
     busy, _ = enqueue_one(node, "replace", customer=1)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
@@ -233,7 +233,7 @@ def test_replace_moves_a_job_between_ready_and_delayed() -> None:
     assert params_of(node, first) == params(customer=7, text="c")
 
 
-def test_replace_creates_a_new_job_while_the_first_runs() -> None:
+def test_replace_policy_creates_a_new_job_if_the_first_is_running() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", customer=7)
     second, existed = enqueue_one(node, "replace", customer=7)
@@ -241,7 +241,7 @@ def test_replace_creates_a_new_job_while_the_first_runs() -> None:
     assert node.runs.keys() == {first, second}
 
 
-def test_replace_keeps_the_retry_delay() -> None:
+def test_replace_policy_keeps_the_retry_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", customer=7, text="a")
     node.finished(first, Disposition.RETRY, FAILURE, delay_ms=10_000)
@@ -266,7 +266,7 @@ def test_last_duplicate_in_a_batch_wins() -> None:
 # --- again ------------------------------------------------------------------------------------------------------------
 
 
-def test_again_queues_one_follow_up_with_the_newest_arguments() -> None:
+def test_again_policy_queues_one_more_job_with_the_newest_arguments() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7, number=0)
     second, existed = enqueue_one(node, "again", customer=7, number=1)
@@ -282,7 +282,7 @@ def test_again_queues_one_follow_up_with_the_newest_arguments() -> None:
     assert len(node.runs) == 3
 
 
-def test_follow_up_waits_for_all_retries() -> None:
+def test_queued_duplicate_waits_for_all_retries_of_the_first_job() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7, number=0)
     second, _ = enqueue_one(node, "again", customer=7, number=1)
@@ -294,7 +294,7 @@ def test_follow_up_waits_for_all_retries() -> None:
     assert params_of(node, second) == params(customer=7, number=2)
 
 
-def test_follow_up_broadcast_waits_for_all_child_jobs() -> None:
+def test_queued_duplicate_of_a_broadcast_waits_for_all_child_jobs() -> None:
     node = Node(replace(AGAIN, scope="all"), capacity=10)
     enqueue_one(node, "again", customer=7, number=0)
     second, existed = enqueue_one(node, "again", customer=7, number=1)
@@ -306,7 +306,7 @@ def test_follow_up_broadcast_waits_for_all_child_jobs() -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
-def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: bool) -> None:
+def test_delayed_duplicate_waits_for_both_its_delay_and_the_first_job(is_cancelled: bool) -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7)
     second, _ = enqueue_one(node, "again", 1_000, customer=7)
@@ -318,7 +318,7 @@ def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: boo
     assert node.runs.keys() == ({first} if is_cancelled else {first, second})
 
 
-def test_paused_follow_up_starts_after_resume() -> None:
+def test_paused_duplicate_starts_after_its_task_is_resumed() -> None:
     node = Node(AGAIN, capacity=10, matches=matches)
     first, _ = enqueue_one(node, "again", customer=7)
     second, _ = enqueue_one(node, "again", customer=7)
@@ -347,7 +347,7 @@ def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
     assert third in node.runs
 
 
-def test_blocked_follow_up_holds_no_permit() -> None:
+def test_waiting_duplicate_does_not_count_against_the_concurrency_limit() -> None:
     node = Node(replace(AGAIN, limits=(LimitSpec("all", 2),)), capacity=10)
     first, _ = enqueue_one(node, "again", customer=7)
     second, _ = enqueue_one(node, "again", customer=7)
@@ -394,7 +394,7 @@ def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
 
 
 @pytest.mark.parametrize("task", ["keep", "per"])
-def test_deduplication_survives_the_death_of_the_owner(task: str) -> None:
+def test_deduplication_survives_the_death_of_the_delayed_queue_owner(task: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -438,7 +438,7 @@ def last_params(cluster: Cluster, job: JobId) -> bytes:
     return cluster.runs_of([job])[-1].run.params
 
 
-def test_replacement_is_replicated() -> None:
+def test_replaced_arguments_survive_a_failover() -> None:
     cluster = form_cluster("a", "b", "c", specs=(REPLACE,))
     owner = owner_of(cluster)
     one, _ = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -451,7 +451,7 @@ def test_replacement_is_replicated() -> None:
     assert last_params(cluster, first) == params(customer=7, text="b")
 
 
-def test_follow_up_still_waits_after_the_owner_dies() -> None:
+def test_queued_duplicate_still_waits_for_the_first_job_after_the_leader_dies() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
     owner.do(lambda now_ms: owner.engine.set_capacity(0, now_ms))  # Make the job run on another member.
@@ -472,7 +472,7 @@ def test_follow_up_still_waits_after_the_owner_dies() -> None:
     assert last_params(cluster, second) == params(customer=7, number=2)
 
 
-def test_follow_up_arguments_and_order_survive_a_restart() -> None:
+def test_queued_duplicate_keeps_its_arguments_and_order_after_a_restart() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.run_duration_ms = 600_000
@@ -500,7 +500,7 @@ def sent_entry_types(cluster: Cluster) -> set[type[object]]:
 
 
 @pytest.mark.parametrize(("protocol", "count"), [(0, 2), (1, 1)])
-def test_backup_of_version_0_1_receives_no_replaced_entry(
+def test_jobs_are_not_replaced_while_a_backup_runs_an_old_release(
     monkeypatch: pytest.MonkeyPatch, protocol: int, count: int
 ) -> None:
     monkeypatch.setattr(membership, "PROTOCOL", protocol)  # The level that the heartbeats advertise.

@@ -20,7 +20,7 @@ from zhero.core.schema.values import TaskSpec
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])
-def test_burst_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
+def test_burst_of_jobs_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     jobs = cluster.peers["a"].put("t", 300)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300, 60_000)
@@ -29,7 +29,7 @@ def test_burst_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_run_longer_than_every_timeout_is_not_repeated() -> None:
+def test_job_that_runs_longer_than_every_timeout_is_not_repeated() -> None:
     timeouts = (*asdict(PROFILES["lan"]).values(), Limits().accept_timeout_ms, STUCK_AFTER_MS)
     cluster = form_cluster("a", "b", run_duration_ms=2 * max(timeouts), slots=2)
     jobs = cluster.peers["a"].put("t", 4)
@@ -84,7 +84,7 @@ def test_worker_never_holds_more_jobs_than_slots() -> None:
         assert all(len(peer.executing) <= 4 for peer in cluster.peers.values())
 
 
-def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
+def test_job_returned_by_a_full_worker_does_not_use_an_attempt() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=200)
     everything = [job for peer in cluster.peers.values() for job in peer.put("t", 12)]  # each node floods the others
     cluster.until(lambda: len(cluster.runs_of(everything)) == 36)
@@ -94,7 +94,7 @@ def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
 
 
 @pytest.mark.parametrize("successor", ["b", "c"])
-def test_job_returned_during_handoff_uses_no_attempt(successor: str) -> None:
+def test_job_returned_during_a_handoff_does_not_use_an_attempt(successor: str) -> None:
     cluster = form_cluster(*sorted("abc", key=lambda name: (name != "a", name != successor)))
     a, b, c = (cluster.peers[name] for name in "abc")
     a.do(partial(a.engine.set_capacity, 0))
@@ -112,7 +112,7 @@ def test_job_returned_during_handoff_uses_no_attempt(successor: str) -> None:
     assert (started.peer, started.run.attempt) == ("b", 1)
 
 
-def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
+def test_single_job_gets_a_slot_while_another_primary_floods_the_cluster() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
     b.do(partial(b.engine.set_capacity, 0))  # so that its job must run on another node
@@ -123,7 +123,7 @@ def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
     cluster.until(lambda: bool(cluster.runs_of([job])), 1_000)
 
 
-def test_floods_from_two_primaries_share_the_slots() -> None:
+def test_two_primaries_with_large_backlogs_share_the_slots() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     jobs_of_a, jobs_of_b = cluster.peers["a"].put("t", 600), cluster.peers["b"].put("t", 600)
     cluster.run(1_500)
@@ -177,7 +177,7 @@ def test_worker_with_blocked_loop_gets_no_jobs() -> None:
     assert len(cluster.runs_of(jobs)) == 60
 
 
-def test_idle_cluster_sends_only_heartbeats_after_work() -> None:
+def test_cluster_sends_only_heartbeats_after_all_jobs_have_finished() -> None:
     cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
         peer.put("t", 100)
@@ -188,7 +188,7 @@ def test_idle_cluster_sends_only_heartbeats_after_work() -> None:
     assert len(cluster.frames) == frame_count
 
 
-def test_no_window_updates_while_all_workers_have_capacity() -> None:
+def test_no_flow_control_messages_are_sent_while_all_workers_have_capacity() -> None:
     cluster = form_cluster("a", "b", "c")
     before = len(cluster.frames)
     jobs = cluster.peers["a"].put("t", 6)
@@ -214,7 +214,7 @@ def test_cancelling_a_job_stops_its_remote_run() -> None:
     assert counted.queues["processing"] == len(jobs) - 1
 
 
-def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
+def test_jobs_enqueued_in_one_loop_iteration_share_one_frame() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))  # so that its jobs must run on another node
@@ -233,7 +233,7 @@ def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
-def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
+def test_worker_keeps_an_offered_slot_while_the_assignment_is_being_committed() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
@@ -249,7 +249,7 @@ def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
 
 @pytest.mark.parametrize("is_unconfirmed", [False, True])
 @pytest.mark.parametrize("worker", ["a", "b"])
-def test_unsent_assignment_is_not_checked_as_lost(
+def test_assignment_that_has_not_been_sent_is_not_suspected_of_being_lost(
     monkeypatch: pytest.MonkeyPatch, worker: str, is_unconfirmed: bool
 ) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=5, slots=0, disks=True)
@@ -280,7 +280,7 @@ def test_unsent_assignment_is_not_checked_as_lost(
     assert not cluster.sent(CheckAssignments)
 
 
-def test_assignments_from_a_fenced_shard_are_returned() -> None:
+def test_worker_returns_jobs_of_a_shard_that_is_being_taken_over() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))

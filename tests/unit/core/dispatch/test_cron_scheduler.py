@@ -61,7 +61,7 @@ def next_run(node: Node) -> Run:
     return run
 
 
-def test_each_cron_time_has_one_occurrence_numbered_by_that_time() -> None:
+def test_each_cron_occurrence_uses_its_scheduled_time_as_its_number() -> None:
     node = node_with(REPORT)
     for time_ms in (FIRST, FIRST + MINUTE_MS, FIRST + 2 * MINUTE_MS):
         node.tick(time_ms - 1 - node.now_ms)
@@ -72,7 +72,7 @@ def test_each_cron_time_has_one_occurrence_numbered_by_that_time() -> None:
         node.finished(run.job)
 
 
-def test_only_the_latest_missed_cron_time_runs() -> None:
+def test_only_the_latest_missed_cron_occurrence_runs() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST + 1000 * MINUTE_MS + 20_000)
     (run,) = node.starts
@@ -83,7 +83,7 @@ def test_only_the_latest_missed_cron_time_runs() -> None:
 
 
 @pytest.mark.parametrize(("late_ms", "runs"), [(5_000, True), (5_001, False)])
-def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> None:
+def test_occurrence_is_skipped_if_it_is_later_than_the_allowed_maximum(late_ms: int, runs: bool) -> None:
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
@@ -93,7 +93,7 @@ def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> 
     assert next_run(node).number == FIRST + MINUTE_MS
 
 
-def test_cron_times_during_the_previous_run_are_skipped() -> None:
+def test_cron_occurrences_are_skipped_while_the_previous_job_is_running() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST)
     (run,) = node.starts
@@ -204,7 +204,7 @@ def test_small_clock_rollback_repeats_no_occurrence() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_schedule_resumes_after_clock_was_far_ahead() -> None:
+def test_schedule_resumes_after_a_clock_far_in_the_future_is_corrected() -> None:
     node = node_with(REPORT)
     node.set_wall_clock_offset(10 * 365 * 24 * HOUR_MS)
     node.tick(1)
@@ -229,7 +229,7 @@ def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None:
+def test_caller_that_awaits_a_skipped_occurrence_gets_the_cancelled_status() -> None:
     node = node_with(REPORT)
     job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
@@ -238,7 +238,7 @@ def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None
     assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
 
 
-def test_restarted_cron_schedule_continues_with_next_time() -> None:
+def test_restarted_cron_schedule_continues_with_its_next_occurrence() -> None:
     node = node_with(REPORT)
     assert node.ask(StopTask("report")) == ActionResult(True)
     advance_to(node, FIRST + 10 * MINUTE_MS)
@@ -267,7 +267,7 @@ def test_event_and_status_show_the_next_cron_time() -> None:
     )
 
 
-def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
+def test_leader_that_cannot_evaluate_cron_emits_an_event_and_starts_no_job() -> None:
     def failing_cron(cron: str, time_ms: int) -> int | None:
         raise TaskInvalid("install it")
 
@@ -342,7 +342,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     assert [item.run.number for item in cluster.started_runs] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
-def test_no_cron_time_is_missed_when_owners_die() -> None:
+def test_no_cron_occurrence_is_missed_when_leaders_die() -> None:
     cluster = cron_cluster("a", "b", "c", "d")
     for minute in range(3):
         at_ms = FIRST + minute * MINUTE_MS + CLOCK_MARGIN_MS

@@ -27,7 +27,7 @@ def test_each_finished_run_frees_one_slot() -> None:
     assert node.started_jobs == [fourth]
 
 
-def test_ignored_report_frees_no_slot() -> None:
+def test_duplicate_report_of_a_finished_job_frees_no_slot() -> None:
     node = Node(MAIL, capacity=1)
     first, second, _ = node.enqueue("mail", 3)
     stale = node.make_report(first)
@@ -39,7 +39,7 @@ def test_ignored_report_frees_no_slot() -> None:
     assert len(node.starts) == 1
 
 
-def test_more_capacity_starts_jobs_and_less_stops_none() -> None:
+def test_raising_capacity_starts_jobs_but_lowering_it_stops_no_job() -> None:
     node = Node(MAIL, capacity=1)
     jobs = node.enqueue("mail", 5)
     node.capacity(3)
@@ -74,7 +74,7 @@ def test_delayed_and_immediate_jobs_take_turns(capacity: int) -> None:
     assert 10 <= shares <= 14
 
 
-def test_flood_does_not_delay_a_job_that_becomes_due() -> None:
+def test_large_backlog_does_not_delay_a_job_that_becomes_due() -> None:
     node = Node(MAIL, SMS, capacity=1)
     node.enqueue("mail", 500)
     (due,) = node.enqueue("sms", delay_ms=10)
@@ -87,7 +87,7 @@ def test_flood_does_not_delay_a_job_that_becomes_due() -> None:
     assert finished_count <= 3
 
 
-def test_run_carries_arguments_attempt_and_tries() -> None:
+def test_started_job_receives_its_arguments_and_attempt_counters() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail", params=b"\x81\xa1n\x07")
     node.finished(job, Disposition.SNOOZE, delay_ms=1)

@@ -49,7 +49,7 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
         (Disposition.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
     ],
 )
-def test_broadcast_finishes_with_last_child_and_lists_members(
+def test_broadcast_finishes_with_its_last_child_job_and_lists_each_outcome(
     disposition: Disposition, outcome: Outcome, expected: Outcome
 ) -> None:
     node = Node(CLEAN, capacity=1)
@@ -87,7 +87,7 @@ def test_one_report_can_finish_several_broadcasts() -> None:
     assert all(node.ask(AwaitResult(job)) == JobResult(job, SUCCESS, [ChildResult(ME, SUCCESS)]) for job in jobs)
 
 
-def test_member_busy_with_previous_occurrence_skips_the_next() -> None:
+def test_member_skips_an_occurrence_while_it_runs_the_previous_occurrence() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (child,) = node.started_jobs
@@ -106,7 +106,7 @@ def test_enqueued_broadcast_is_not_skipped_on_busy_member() -> None:
     assert node.queues() == {"local": 1, "global": 2}
 
 
-def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
+def test_cancelling_a_broadcast_cancels_its_waiting_child_jobs() -> None:
     node = Node(CLEAN, capacity=1)
     _, second = node.enqueue("clean", 2)
     assert node.ask(CancelJob(second)) == ActionResult(True)
@@ -114,7 +114,7 @@ def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
     assert node.queues() == {"local": 1}
 
 
-def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
+def test_cancelling_a_broadcast_fails_if_a_child_job_cannot_be_stopped() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)
@@ -126,7 +126,7 @@ def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
     assert node.answers == {}
 
 
-def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
+def test_retrying_a_failed_child_job_does_not_change_the_broadcast_result() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)
@@ -138,7 +138,7 @@ def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
     assert node.ask(AwaitResult(child)) == JobResult(child, SUCCESS)
 
 
-def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
+def test_enqueued_and_scheduled_broadcasts_do_not_cause_each_other_to_be_skipped() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (scheduled_child,) = node.started_jobs
@@ -153,7 +153,7 @@ def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
     assert len(node.starts) == 1  # and a pending enqueued broadcast does not block an occurrence
 
 
-def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
+def test_repeated_broadcast_skips_a_member_that_still_retries_the_earlier_child_job() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
     child = child_job_id(job, ME.incarnation.node)
@@ -194,7 +194,7 @@ def cluster_with_blocked_member() -> tuple[Cluster, Peer, Peer]:
     return cluster, bob, cam
 
 
-def test_member_runs_child_job_once_its_tasks_are_known() -> None:
+def test_member_runs_its_child_job_once_its_task_list_is_known() -> None:
     cluster, bob, cam = cluster_with_blocked_member()
     (job,) = cam.put("all")
     cluster.run(1_000)
@@ -202,7 +202,7 @@ def test_member_runs_child_job_once_its_tasks_are_known() -> None:
     assert statuses(cam, job) == dict.fromkeys(("ann", "bob", "cam"), Status.SUCCEEDED)
 
 
-def test_member_is_skipped_once_known_to_lack_the_task() -> None:
+def test_broadcast_skips_a_member_that_turns_out_to_lack_the_task() -> None:
     cluster, bob, cam = cluster_with_blocked_member()
     bob.define(T)
     (job,) = cam.put("all")
@@ -213,7 +213,7 @@ def test_member_is_skipped_once_known_to_lack_the_task() -> None:
 
 
 @pytest.mark.parametrize(("slots", "status"), [(4, Status.SUCCEEDED), (0, Status.SKIPPED)])
-def test_member_without_first_heartbeat_runs_child_if_it_has_slots(slots: int, status: Status) -> None:
+def test_broadcast_includes_a_member_with_slots_even_before_its_first_heartbeat(slots: int, status: Status) -> None:
     cluster = form_cluster("ann", "bob")
     cam = cluster.start("cam", "ann", slots=slots)
     cam.run_duration_ms, cam.next_heartbeat_ms = 5, cluster.now_ms + 500
@@ -224,7 +224,7 @@ def test_member_without_first_heartbeat_runs_child_if_it_has_slots(slots: int, s
     assert statuses(ann, job) == {"ann": Status.SUCCEEDED, "bob": Status.SUCCEEDED, "cam": status}
 
 
-def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
+def test_waiting_child_job_is_skipped_when_its_member_removes_the_task() -> None:
     cluster = form_cluster("ann", "bob", run_duration_ms=None, slots=1)
     ann, bob = cluster.peers.values()
     first, second = ann.put("all", 2)
@@ -239,7 +239,7 @@ def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
     )  # this child was already assigned
 
 
-def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
+def test_child_job_awaiting_a_retry_is_lost_when_its_task_is_removed() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)
@@ -251,7 +251,7 @@ def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
     assert node.ask(AwaitResult(job)) == JobResult(job, Outcome(Status.FAILED), [ChildResult(ME, lost)])
 
 
-def test_retried_dead_child_waits_for_its_task() -> None:
+def test_retried_child_job_waits_until_its_task_is_defined_again() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)

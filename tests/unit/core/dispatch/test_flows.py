@@ -74,7 +74,7 @@ def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], refusal: Ref
     assert not any(log.shard.steps.jobs for log in peer.engine.shards)
 
 
-def test_workflow_larger_than_a_frame_is_accepted_only_on_owner() -> None:
+def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_leader() -> None:
     cluster = form_cluster("a", "b", specs=(FLOW,))
     large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), StepSpec(NO_JOB, number)) for number in (1, 2)]
     owner = owner_of(cluster)
@@ -93,7 +93,7 @@ def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.
     assert "upgrade it first" in answer.detail
 
 
-def test_large_mapped_step_continues_after_failover() -> None:
+def test_step_that_maps_over_a_large_list_continues_after_a_failover() -> None:
     count = 3 * STEPS_PER_ITERATION + 1
 
     def work(run: Run) -> tuple[Disposition, Outcome]:
@@ -123,7 +123,7 @@ def test_large_mapped_step_continues_after_failover() -> None:
     assert len(first) < 1.2 * count
 
 
-def test_doubtful_at_most_once_step_continues_after_manual_retry() -> None:
+def test_step_that_may_already_have_started_continues_after_a_manual_retry() -> None:
     cluster = form_cluster("a", "b", "c", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)
     flow, request = enqueue_call(cluster, step(1), step(2, 1, task="once"))
@@ -181,5 +181,5 @@ def test_collection_is_split_into_elements(collection: Any) -> None:
 
 
 @pytest.mark.parametrize("value", ["text", 7, None, {"a": 1}])
-def test_non_collection_is_not_split(value: Any) -> None:
+def test_value_that_is_not_a_collection_is_not_split(value: Any) -> None:
     assert VALUES.split(encode(value, "value")) is None

@@ -53,7 +53,7 @@ def gaps_between_runs(node: Node, occurrences: int, run_ms: int) -> list[int]:
 # --- delayed jobs -----------------------------------------------------------------------------------------------------
 
 
-def test_many_due_jobs_are_promoted_over_consecutive_loop_iterations() -> None:
+def test_many_due_jobs_become_ready_over_several_loop_iterations() -> None:
     node = Node(MAIL)
     count = 4 * DUE_MAX_COUNT + 1
     node.enqueue("mail", count, delay_ms=100)
@@ -104,7 +104,7 @@ def test_retry_and_snooze_wait_at_least_the_requested_delay(disposition: Disposi
 
 
 @pytest.mark.parametrize("run_ms", [0, 1, 700, 5000])
-def test_fixed_delay_counts_from_end_to_next_start(run_ms: int) -> None:
+def test_fixed_delay_is_measured_from_the_end_of_the_previous_run(run_ms: int) -> None:
     node = Node(TICK, capacity=1)
     assert gaps_between_runs(node, 4, run_ms) == [1001] * 4  # one extra ms, because the clock is rounded down
 
@@ -112,7 +112,7 @@ def test_fixed_delay_counts_from_end_to_next_start(run_ms: int) -> None:
 @pytest.mark.parametrize(
     ("run_ms", "gaps"), [(0, [1001, 1000, 1000]), (700, [1001, 300, 300]), (1200, [1001, 800, 800])]
 )
-def test_fixed_rate_counts_between_due_times(run_ms: int, gaps: list[int]) -> None:
+def test_fixed_rate_is_measured_between_due_times(run_ms: int, gaps: list[int]) -> None:
     node = Node(replace(TICK, fixed_rate=True), capacity=1)
     assert gaps_between_runs(node, 3, run_ms) == gaps
 
@@ -165,7 +165,7 @@ def test_periodic_tasks_sharing_one_slot_all_keep_running() -> None:
     assert all(count >= 20 for count in occurrences.values()), occurrences
 
 
-def test_run_on_start_applies_only_when_schedule_is_created() -> None:
+def test_run_on_start_option_applies_only_when_the_schedule_is_created() -> None:
     warm = TaskSpec("warm", frequency_ms=5000, run_on_start=True)
     node = Node(warm, capacity=1)
     node.tick()
@@ -202,7 +202,7 @@ def test_restarted_schedule_uses_the_current_definition() -> None:
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> None:
+def test_schedule_restarted_while_its_job_runs_respects_the_requested_delay(fixed_rate: bool) -> None:
     node = Node(replace(TICK, fixed_rate=fixed_rate), capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -252,7 +252,7 @@ BAD = [Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED]
 
 @pytest.mark.parametrize("status", BAD)
 @pytest.mark.parametrize("spec", [TICK, ONCE], ids=["continues", "stops"])
-def test_failure_stops_schedule_only_without_reenqueue_on_error(spec: TaskSpec, status: Status) -> None:
+def test_failed_job_stops_the_schedule_only_if_reenqueue_on_error_is_off(spec: TaskSpec, status: Status) -> None:
     node = Node(spec, capacity=1)
     node.tick(1001)
     node.finished(node.starts[0].job, Disposition.DEAD, Outcome(status))
@@ -273,7 +273,7 @@ def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
     )
 
 
-def test_cancel_and_retry_do_not_stop_the_schedule() -> None:
+def test_cancelling_or_retrying_a_job_does_not_stop_its_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -284,7 +284,7 @@ def test_cancel_and_retry_do_not_stop_the_schedule() -> None:
     assert not node.status().schedules[0].stopped
 
 
-def test_failed_child_of_older_occurrence_stops_periodic_broadcast() -> None:
+def test_periodic_broadcast_stops_when_a_child_job_of_an_earlier_occurrence_fails() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
     (child,) = node.started_jobs
@@ -313,7 +313,7 @@ def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
 @pytest.mark.parametrize(
     "remaining_specs", [(MAIL,), (replace(TICK, frequency_ms=0), MAIL)], ids=["no definition", "not periodic"]
 )
-def test_schedule_is_inactive_while_its_definition_is_missing(remaining_specs: tuple[TaskSpec, ...]) -> None:
+def test_schedule_is_inactive_while_its_periodic_task_is_not_defined(remaining_specs: tuple[TaskSpec, ...]) -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.define(*remaining_specs)
     assert [event.task for event in node.events if isinstance(event, TaskUnscheduled)] == ["tick"]
@@ -326,7 +326,7 @@ def test_schedule_is_inactive_while_its_definition_is_missing(remaining_specs: t
     assert len(node.starts) == 1
 
 
-def test_removing_a_definition_does_not_affect_running_occurrence() -> None:
+def test_removing_a_task_does_not_affect_its_running_occurrence() -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -337,7 +337,7 @@ def test_removing_a_definition_does_not_affect_running_occurrence() -> None:
     assert [info.state for info in node.jobs()] == [JobState.DELAYED]
 
 
-def test_stopped_schedule_stays_stopped_when_definition_returns() -> None:
+def test_stopped_schedule_stays_stopped_when_its_task_is_defined_again() -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.ask(StopTask("tick"))
     node.define(MAIL)

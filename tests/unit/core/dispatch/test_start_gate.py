@@ -50,7 +50,7 @@ def test_ack_is_sent_before_the_job_starts() -> None:
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-def test_enqueue_and_result_wait_for_both_journals(slow: str) -> None:
+def test_enqueue_and_result_calls_wait_for_the_journals_of_both_nodes(slow: str) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True)
     cluster.peers[slow].write_duration_ms = SLOW_MS
     (job,) = a.put("t")
@@ -75,7 +75,7 @@ def test_started_job_is_recovered_from_the_workers_journal() -> None:
     assert [item.run.attempt for item in cluster.runs_of(jobs)] == [1, 2]
 
 
-def test_later_assignment_does_not_overtake_a_waiting_run() -> None:
+def test_later_assignment_does_not_overtake_a_job_that_awaits_the_journal() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True, slots=2, run_duration_ms=50)
     jobs = a.put("t", 3)
     cluster.until(lambda: len(executor_jobs(b)) == 2)
@@ -85,7 +85,7 @@ def test_later_assignment_does_not_overtake_a_waiting_run() -> None:
     assert executor_jobs(b) == jobs
 
 
-def test_cancelling_one_waiting_run_leaves_the_others_waiting() -> None:
+def test_cancelling_one_job_that_awaits_the_journal_does_not_start_the_others() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 3)
@@ -98,7 +98,7 @@ def test_cancelling_one_waiting_run_leaves_the_others_waiting() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_waiting_run_starts_when_the_disk_is_full() -> None:
+def test_job_that_awaits_the_journal_starts_if_the_disk_is_full() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
     jobs = a.put("t")
@@ -107,7 +107,7 @@ def test_waiting_run_starts_when_the_disk_is_full() -> None:
     assert executor_jobs(b) == jobs
 
 
-def test_waiting_run_starts_when_a_stuck_backup_is_replaced() -> None:
+def test_job_that_awaits_the_journal_starts_when_a_stuck_backup_is_replaced() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
     stuck.can_write = False
@@ -118,7 +118,7 @@ def test_waiting_run_starts_when_a_stuck_backup_is_replaced() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_waiting_run_starts_once_if_the_primary_dies() -> None:
+def test_job_that_awaits_the_journal_starts_once_if_the_primary_dies() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 2)
@@ -128,7 +128,7 @@ def test_waiting_run_starts_once_if_the_primary_dies() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
+def test_job_awaiting_the_journal_never_starts_on_a_worker_declared_dead() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
@@ -143,7 +143,7 @@ def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
 
 
-def test_waiting_run_does_not_start_after_worker_has_left() -> None:
+def test_job_awaiting_the_journal_never_starts_on_a_worker_that_has_left() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t")
@@ -154,7 +154,7 @@ def test_waiting_run_does_not_start_after_worker_has_left() -> None:
     assert cluster.runs_by_peer(jobs) == {"a": 1}
 
 
-def test_older_backup_gets_no_assignment_before_its_ack(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_of_an_older_version_gets_a_job_only_after_acknowledging_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """An older version has no start gate, and would start the job immediately."""
     monkeypatch.setattr(membership, "PROTOCOL", 1)  # the version that heartbeats announce
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)

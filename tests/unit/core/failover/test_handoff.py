@@ -109,7 +109,7 @@ def test_leaving_node_finishes_its_running_jobs() -> None:
 
 
 @pytest.mark.parametrize(("others", "lost"), [("b", 0), ("", 6)])
-def test_immediate_leave_counts_only_unreplicated_jobs_as_lost(others: str, lost: int) -> None:
+def test_node_that_leaves_immediately_reports_only_unreplicated_jobs_as_lost(others: str, lost: int) -> None:
     cluster = form_cluster("a", *others, run_duration_ms=60_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 4) + a.put("t", 2, delay_ms=60_000)
@@ -122,7 +122,7 @@ def test_immediate_leave_counts_only_unreplicated_jobs_as_lost(others: str, lost
         assert cluster.peers[name].outcomes(jobs, 90_000) == {"succeeded": 6}
 
 
-def test_immediate_leave_skips_handoff_of_replicated_shard() -> None:
+def test_node_that_leaves_immediately_does_not_hand_off_a_replicated_shard() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = b.put("t", 60)
@@ -147,7 +147,7 @@ def test_leaving_node_accepts_no_new_assignments() -> None:
     assert cluster.runs_by_peer(jobs)["b"] == 0
 
 
-def test_stopped_schedule_survives_immediate_leave_of_owner() -> None:
+def test_schedule_stays_stopped_when_the_leader_leaves_immediately() -> None:
     """The schedule survives even though the delayed shard contains no job."""
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
@@ -174,7 +174,7 @@ def test_node_that_left_reports_no_finished_jobs() -> None:
     assert b.outcomes(jobs).total() == len(jobs)
 
 
-def test_successor_answers_callers_waiting_on_leaving_node() -> None:
+def test_successor_sends_the_results_that_callers_requested_from_the_leaving_node() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=500)
     b, c = cluster.peers["b"], cluster.peers["c"]
     jobs = b.put("t", 60)
@@ -187,7 +187,7 @@ def test_successor_answers_callers_waiting_on_leaving_node() -> None:
     assert all(isinstance(reply, JobResult) and reply.outcome.status is Status.SUCCEEDED for reply in answers), answers
 
 
-def test_result_request_arriving_with_handoff_is_answered(
+def test_result_request_that_arrives_together_with_a_handoff_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=2_000)
@@ -219,7 +219,7 @@ def test_result_request_arriving_with_handoff_is_answered(
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
+def test_no_job_is_lost_or_repeated_when_nodes_leave_in_sequence() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=200, specs=(TICK,))
     jobs = [job for peer in living(cluster) for job in peer.put("t", 50)]
     cluster.run(50)
@@ -241,7 +241,7 @@ def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
 
 
 @pytest.mark.parametrize("after_ms", range(6))
-def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -> None:
+def test_at_most_once_job_survives_if_its_primary_leaves_while_assigning_it(after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     a, b, _ = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))
@@ -258,7 +258,9 @@ def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -
 
 @pytest.mark.parametrize(("primary", "backup"), [("a", "b"), ("b", "a"), ("c", "a")])
 @pytest.mark.parametrize("blocked", [False, True])  # a blocked successor delays the handoff
-def test_jobs_survive_primary_kill_while_its_backup_leaves(primary: str, backup: str, blocked: bool) -> None:
+def test_jobs_survive_if_the_primary_is_killed_while_its_backup_leaves(
+    primary: str, backup: str, blocked: bool
+) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=3_000)
     (successor,) = (peer for name, peer in cluster.peers.items() if name not in (primary, backup))
     leaver = cluster.peers[backup]
@@ -281,7 +283,7 @@ def test_jobs_survive_primary_kill_while_its_backup_leaves(primary: str, backup:
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("name", ["a", "b", "c"])
 @pytest.mark.parametrize("count", [1, 60])
-def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
+def test_sole_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=3_000, disks=disks)
     primary = cluster.peers[name]
     (leaver,) = (
@@ -300,7 +302,7 @@ def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count:
 
 
 @pytest.mark.parametrize("other", [0, 1])
-def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
+def test_replica_moves_to_the_remaining_node_when_two_nodes_leave(other: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
     primary = cluster.peers["a"]
     (backup,) = (
@@ -319,7 +321,7 @@ def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
     assert others[0].outcomes(jobs) == {"succeeded": 60}
 
 
-def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
+def test_leaving_backup_does_not_wait_if_no_node_can_replace_it() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=3_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 3)
@@ -334,7 +336,7 @@ def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
 
 
 @pytest.mark.parametrize("count", [30, 2_000])
-def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
+def test_handoff_sends_no_jobs_if_the_successor_has_a_complete_replica(count: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     b = cluster.peers["b"]
     jobs = b.put("t", count, params=b"\x81\xa1n" + b"\xd9\x64" + b"x" * 100)
@@ -350,7 +352,7 @@ def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
     assert live_jobs(cluster) == len(jobs)
 
 
-def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
+def test_handoff_sends_the_whole_shard_if_the_successors_replica_is_incomplete() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     b = cluster.peers["b"]
     b.put("t", 30)
@@ -365,7 +367,7 @@ def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
     assert live_jobs(cluster) == 30
 
 
-def test_two_nodes_leaving_together_lose_and_repeat_nothing() -> None:
+def test_no_job_is_lost_or_repeated_when_two_nodes_leave_together() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 40) + b.put("t", 40)
@@ -379,7 +381,7 @@ def test_two_nodes_leaving_together_lose_and_repeat_nothing() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_jobs_survive_successor_kill_during_handoff() -> None:
+def test_jobs_survive_if_the_successor_is_killed_during_the_handoff() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     c = cluster.peers["c"]
     jobs = c.put("t", 100)
@@ -422,7 +424,7 @@ def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("works_ms", [20, 2_000])
-def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: int) -> None:
+def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms, specs=(TICK,))
     peer = cluster.peers[name]
     jobs = peer.put("t", 80)
@@ -493,7 +495,7 @@ def _finish(peer: Peer, job: JobId, attempt: int) -> None:
     peer.do(partial(peer.engine.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
-def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
+def test_job_enqueued_right_after_a_long_stall_waits_and_runs_once() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     a.stopped = True
@@ -506,7 +508,7 @@ def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
 
 
 @pytest.mark.parametrize("again", [100, 10_000])
-def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> None:
+def test_resent_enqueue_call_creates_no_duplicate_after_the_job_has_moved(again: int) -> None:
     """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
@@ -524,7 +526,7 @@ def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> No
     assert a.engine.shards.own.shard.last_index == 0
 
 
-def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
+def test_stalled_leader_is_replaced_but_not_declared_dead() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=(TICK,))
     a = owner(cluster)
     a.blocked_since_ms = cluster.now_ms
@@ -548,7 +550,7 @@ def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
 
 
 @pytest.mark.parametrize("names", ["ab", "abcd"])
-def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
+def test_cluster_has_one_leader_and_one_schedule_after_a_partition_heals(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, specs=(TICK,))
     half = names[: len(names) // 2]
     partition(cluster, *half)
@@ -581,7 +583,7 @@ def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [-20_000, 20_000])
-def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
+def test_outdated_occurrence_is_dropped_when_two_clusters_merge(ahead_ms: int) -> None:
     cluster = Cluster()
     a, b = cluster.start("a", "b"), cluster.start("b", "a", clock_offset_ms=ahead_ms)
     cluster.cut("a", "b")
@@ -607,7 +609,7 @@ def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
     assert isinstance(behind.replies.get(ref), Refused)
 
 
-def test_same_job_id_on_both_partition_sides_runs_once() -> None:
+def test_job_enqueued_on_both_sides_of_a_partition_runs_once() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     partition(cluster, "a", "b")
     cluster.run(20_000)
@@ -641,7 +643,7 @@ def test_long_jobs_run_at_most_twice_across_partition() -> None:
 
 
 @pytest.mark.parametrize("half", ["ab", "de", "ace"])
-def test_healing_partition_does_not_restart_running_jobs(half: str) -> None:
+def test_running_jobs_are_not_restarted_when_a_partition_heals(half: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=9_000)
     partition(cluster, *half)
     cluster.run(15_000)
@@ -695,7 +697,7 @@ def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
     assert live_jobs(cluster) == 0
 
 
-def test_broadcast_runs_once_per_target_while_partition_heals() -> None:
+def test_broadcast_runs_once_on_each_member_while_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=300)
     partition(cluster, "a", "d")
     cluster.run(15_000)
@@ -776,7 +778,7 @@ def test_flapping_link_causes_no_failover() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
+def test_child_job_retried_on_a_dead_member_is_reported_as_lost() -> None:
     """The paused primary does not know that the member is dead, but the node that imports the job does."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a, b, c = cluster.peers.values()
@@ -827,7 +829,7 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
 
 @pytest.mark.parametrize("successor_is_lower", [True, False])
 @pytest.mark.parametrize("split_ms", [0, 20_000])
-def test_duplicate_import_ends_with_one_primary_per_job(
+def test_each_job_gets_one_primary_after_two_nodes_import_the_same_shard(
     split_ms: int, successor_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
@@ -881,7 +883,7 @@ def _cluster_with_separate_successor_and_backup(*, successor_is_lower: bool) -> 
     return cluster
 
 
-def test_requests_to_leaving_owner_are_answered_before_it_exits() -> None:
+def test_leaving_leader_answers_pending_requests_before_it_exits() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     assert a.is_owner
@@ -928,7 +930,7 @@ def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
 
 @pytest.mark.parametrize("way_ms", [20, 60])
 @pytest.mark.parametrize("slots", [1, 4])
-def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: int) -> None:
+def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int, way_ms: int) -> None:
     """The survivor lacked capacity for both, and returned jobs to primaries that were already handing off."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1, slots=0)
     remaining, *leavers = cluster.peers.values()
@@ -952,7 +954,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: 
 
 @pytest.mark.parametrize("killed", ["none", "source", "successor"])
 @pytest.mark.parametrize("has_replica", [True, False])
-def test_successor_serves_large_delayed_shard_only_when_complete(
+def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     killed: str, has_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 2_000)
@@ -987,7 +989,7 @@ def handoffs(peer: Peer) -> Handoffs:
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])
-def test_recovery_node_receives_no_handoff(is_recovery_node: bool) -> None:
+def test_temporary_node_that_recovers_a_journal_never_receives_a_handoff(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", run_duration_ms=5, disks=True)
     primary = cluster.peers["a"]
     jobs = primary.put("t", 5, delay_ms=60_000)

@@ -56,7 +56,7 @@ def state(peer: Peer, job: JobId) -> JobState | None:
     return answer.jobs[0].state if answer.jobs else None
 
 
-def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
+def test_during_a_partition_only_the_original_primary_starts_at_most_once_jobs() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     successor, jobs = taken_over(cluster, 20)
     assert successor.events_of(JobsInDoubt) == [JobsInDoubt("a", 20)]
@@ -69,7 +69,7 @@ def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
         assert peer.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_unstarted_jobs_in_doubt_run_after_primary_returns() -> None:
+def test_held_back_jobs_that_never_started_run_after_their_primary_returns() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     remove_capacity(cluster, "a", "b", "c")
@@ -85,7 +85,7 @@ def test_unstarted_jobs_in_doubt_run_after_primary_returns() -> None:
     assert a.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_operator_can_retry_or_cancel_jobs_in_doubt() -> None:
+def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")
     one, other, third = cluster.peers["a"].put("once", 3)
@@ -104,7 +104,7 @@ def test_operator_can_retry_or_cancel_jobs_in_doubt() -> None:
     assert state(successor, third) is JobState.DOUBTFUL
 
 
-def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
+def test_held_back_jobs_are_lost_if_their_primary_returns_without_them() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)
@@ -123,7 +123,7 @@ def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
     assert not cluster.runs_of(jobs)
 
 
-def test_rejoin_does_not_count_as_confirmed_crash() -> None:
+def test_member_that_rejoins_is_not_assumed_to_have_crashed() -> None:
     """A process that rejoins may have started jobs while it was unreachable."""
     cluster = form_cluster("a", "b", "c")
     a, b = cluster.peers["a"], cluster.peers["b"]

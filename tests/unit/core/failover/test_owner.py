@@ -34,14 +34,14 @@ def term(peer: Peer) -> int:
     return log.term
 
 
-def test_single_node_is_owner_from_the_start() -> None:
+def test_single_node_owns_the_delayed_queue_from_the_start() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.is_owner
     assert [(event.epoch, event.is_self) for event in a.events_of(OwnerChanged)] == [(1, True)]
 
 
-def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
+def test_node_does_not_become_leader_while_it_looks_for_seeds() -> None:
     cluster = Cluster()
     a = cluster.start("a", "b")
     cluster.run(4_000)
@@ -50,7 +50,7 @@ def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
     assert a.is_owner
 
 
-def test_joining_nodes_do_not_change_the_owner() -> None:
+def test_joining_nodes_do_not_change_the_delayed_queue_owner() -> None:
     cluster = form_cluster("a", "b")
     for name in "cde":
         cluster.start(name, "a")
@@ -59,7 +59,7 @@ def test_joining_nodes_do_not_change_the_owner() -> None:
     assert term(cluster.peers["a"]) == 1
 
 
-def test_nodes_that_start_together_have_one_owner() -> None:
+def test_nodes_that_start_together_elect_one_leader() -> None:
     cluster = Cluster()
     names = "abcdef"
     for name in names:
@@ -70,7 +70,7 @@ def test_nodes_that_start_together_have_one_owner() -> None:
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
-def test_backup_replaces_dead_owner_with_next_term(names: str) -> None:
+def test_backup_replaces_a_dead_leader_and_starts_the_next_term(names: str) -> None:
     cluster = form_cluster(*names)
     for number in range(2, len(names) + 1):
         (before,) = owners(cluster)
@@ -81,7 +81,7 @@ def test_backup_replaces_dead_owner_with_next_term(names: str) -> None:
         assert term(cluster.peers[now]) == number
 
 
-def test_leaving_owner_hands_off_to_oldest_member() -> None:
+def test_leaving_leader_hands_the_delayed_queue_to_the_oldest_member() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     a = cluster.peers["a"]
     ref = a.ask(Leave(5_000))
@@ -91,7 +91,7 @@ def test_leaving_owner_hands_off_to_oldest_member() -> None:
     assert owners(cluster) == {"b"}
 
 
-def test_oldest_member_becomes_owner_when_no_replica_survives() -> None:
+def test_oldest_member_becomes_the_leader_when_no_replica_survives() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     cluster.kill("a")
     cluster.kill("b")  # the owner and its only backup
@@ -103,7 +103,7 @@ def test_oldest_member_becomes_owner_when_no_replica_survives() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_two_owners_merge_their_jobs_after_partition() -> None:
+def test_two_leaders_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     for one in "ab":
         for other in "cd":
@@ -123,7 +123,7 @@ def test_two_owners_merge_their_jobs_after_partition() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
+def test_merged_clusters_have_one_leader_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):
         peer = cluster.start(name, *([seed] if seed != name else []))
@@ -144,7 +144,7 @@ def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     assert 8 <= len(ticks) <= 10
 
 
-def test_joining_node_hands_its_delayed_jobs_to_owner() -> None:
+def test_joining_node_hands_its_delayed_jobs_to_the_leader() -> None:
     cluster = form_cluster("a", "b")
     late = cluster.start("c")
     late.define(T)
@@ -160,7 +160,7 @@ def test_joining_node_hands_its_delayed_jobs_to_owner() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_new_member_learns_which_delayed_shards_were_merged() -> None:
+def test_new_member_learns_which_delayed_queues_were_merged() -> None:
     """When many nodes start together, a new member may know only the owner of a shard that no longer exists."""
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b")
@@ -178,7 +178,7 @@ def test_new_member_learns_which_delayed_shards_were_merged() -> None:
     ]
 
 
-def test_backup_of_owner_is_next_oldest_member() -> None:
+def test_next_oldest_member_is_the_backup_of_the_delayed_queue() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     log = cluster.peers["a"].engine.shards.delayed
     assert log is not None
@@ -189,7 +189,7 @@ def test_backup_of_owner_is_next_oldest_member() -> None:
     assert cluster.sent(SnapshotChunk)
 
 
-def test_all_members_report_the_same_owner() -> None:
+def test_all_members_report_the_same_delayed_queue_owner() -> None:
     cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
         status = peer.ask_and_wait(GetStatus())
@@ -213,7 +213,7 @@ def member(n: int) -> MemberInfo:
     return MemberInfo(Incarnation(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
 
 
-def test_late_announcement_from_former_owner_is_ignored() -> None:
+def test_late_announcement_from_a_former_leader_is_ignored() -> None:
     """Messages from two members arrive in any order, so the successor's announcement can come before the source's."""
     source, successor = member(2), member(3)
     _, moved, ownership = ownership_with(source, successor)
@@ -227,7 +227,7 @@ def test_late_announcement_from_former_owner_is_ignored() -> None:
     assert ownership.owner == successor.incarnation
 
 
-def test_losing_owner_remains_owner_if_winner_dies_first() -> None:
+def test_leader_with_the_lower_term_stays_leader_if_its_rival_dies_first() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     member_list, _, ownership = ownership_with(best, other)

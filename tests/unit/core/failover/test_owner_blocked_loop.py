@@ -26,7 +26,7 @@ def wake(*peers: Peer) -> None:
         peer.blocked_since_ms = None
 
 
-def test_superseded_owner_changes_nothing_before_verifying() -> None:
+def test_replaced_leader_does_not_change_the_delayed_queue_after_its_stall() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     (job,) = a.put("t", delay_ms=SUPERSEDE_AFTER_MS + 2_000)
@@ -51,7 +51,7 @@ def test_superseded_owner_changes_nothing_before_verifying() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_unverified_owner_records_results_before_immediate_leave() -> None:
+def test_leader_records_results_if_it_leaves_right_after_a_stall() -> None:
     """The owner verifies its ownership first. Otherwise the finished jobs would run again."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a = cluster.peers["a"]
@@ -68,7 +68,7 @@ def test_unverified_owner_records_results_before_immediate_leave() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_results_of_worker_leaving_during_owner_block_are_kept() -> None:
+def test_results_are_kept_if_a_worker_leaves_while_the_leader_is_stalled() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 9, delay_ms=100)
@@ -83,7 +83,7 @@ def test_results_of_worker_leaving_during_owner_block_are_kept() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
+def test_results_are_kept_if_the_leader_leaves_while_a_peer_is_stalled() -> None:
     """The owner's verification waits for the blocked peer, and the owner must not leave before that (seed 416549)."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b, c = cluster.peers.values()
@@ -102,7 +102,7 @@ def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
+def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 5, delay_ms=VERIFY_AFTER_PAUSE_MS + 3_000)
@@ -125,7 +125,7 @@ def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
     assert len(cluster.runs_of(jobs)) == 5
 
 
-def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
+def test_task_defined_while_the_leader_confirms_its_role_is_scheduled_afterwards() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
@@ -141,7 +141,7 @@ def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
     assert [run for peer in (a, b) for run in peer.runs if run.header.task == "tick"]
 
 
-def test_owner_resumes_with_new_term_if_successor_died() -> None:
+def test_stalled_leader_resumes_with_a_new_term_if_its_successor_died() -> None:
     """The others believe that the old shard was merged, and would reject assignments under its id."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
@@ -160,7 +160,7 @@ def test_owner_resumes_with_new_term_if_successor_died() -> None:
     assert queue.id.term > name.term + 1
 
 
-def test_results_reported_during_verification_are_sent_again() -> None:
+def test_results_reported_while_the_leader_confirms_its_role_are_sent_again() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)
@@ -176,7 +176,7 @@ def test_results_reported_during_verification_are_sent_again() -> None:
 
 
 @pytest.mark.parametrize("sleeps_ms", [300, 8_000])
-def test_blocked_backup_reads_messages_before_superseding_owner(sleeps_ms: int) -> None:
+def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_leader(sleeps_ms: int) -> None:
     """The backup had started to supersede the owner, which has recovered in the meantime."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]

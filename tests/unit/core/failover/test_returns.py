@@ -64,7 +64,7 @@ def primaries(cluster: Cluster, jobs: list[JobId]) -> set[str]:
     }
 
 
-def test_primaries_holding_each_others_longer_replica_do_not_deadlock() -> None:
+def test_primaries_that_each_hold_a_longer_replica_of_the_other_never_deadlock() -> None:
     cluster = Cluster()
     a = start(cluster, "a", "b", disk=journal_of(A, shard_with_jobs(A, 1, 1), shard_with_jobs(B, 11, 3)))
     b = start(cluster, "b", "a", disk=journal_of(B, shard_with_jobs(B, 11, 1), shard_with_jobs(A, 1, 3)))
@@ -98,7 +98,7 @@ def test_backup_keeps_replica_until_primary_has_journaled_it() -> None:
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
-def test_primary_dying_before_it_resumes_is_taken_over() -> None:
+def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     cluster.until(
         lambda: any(isinstance(sent_message, HandoffChunk) for sent_message in cluster.sent(HandoffChunk)), 5_000
@@ -109,7 +109,7 @@ def test_primary_dying_before_it_resumes_is_taken_over() -> None:
     assert a.runs == []
 
 
-def test_old_release_primary_ignoring_returned_replica_is_taken_over(
+def test_backup_takes_over_if_an_older_primary_ignores_the_returned_replica(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
@@ -121,7 +121,9 @@ def test_old_release_primary_ignoring_returned_replica_is_taken_over(
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
-def test_old_release_backup_takes_over_instead_of_returning_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_of_an_older_release_takes_over_instead_of_returning_its_replica(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(
         Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
     )
@@ -132,7 +134,7 @@ def test_old_release_backup_takes_over_instead_of_returning_replica(monkeypatch:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
+def test_backup_does_not_take_over_while_a_restarted_primary_waits_for_peers() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=None, limits=Limits(backups=2), disks=True)
     jobs = cluster.peers["a"].put("t", 20)
     cluster.run(200)
@@ -146,7 +148,7 @@ def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
+def test_each_job_gets_one_primary_when_damaged_journals_contain_the_same_jobs() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     a, b = cluster.peers.values()
     jobs: list[JobId] = []

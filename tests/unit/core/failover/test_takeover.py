@@ -47,7 +47,7 @@ def is_drained(cluster: Cluster) -> bool:
 
 @pytest.mark.parametrize("after_ms", [1, 3, 5, 20, 60, 200])
 @pytest.mark.parametrize("primary", ["a", "b"])
-def test_primary_kill_repeats_only_jobs_running_on_it(primary: str, after_ms: int) -> None:
+def test_killing_a_primary_repeats_only_the_jobs_that_were_running_on_it(primary: str, after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30)
     peer = cluster.peers[primary]
     jobs = peer.put("t", 200)
@@ -120,7 +120,7 @@ def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     assert [item.degraded for item in backup.engine.members(backup.clock_ms)] == [0, 0]
 
 
-def test_new_primary_answers_caller_waiting_for_result() -> None:
+def test_new_primary_sends_the_result_to_a_waiting_caller() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=3_000)
     c = cluster.peers["c"]
     (job,) = cluster.peers["a"].put("t")
@@ -134,7 +134,7 @@ def test_new_primary_answers_caller_waiting_for_result() -> None:
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_worker_kill_repeats_only_jobs_running_on_it() -> None:
+def test_killing_a_worker_repeats_only_the_jobs_that_were_running_on_it() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=40)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 200)
@@ -185,7 +185,7 @@ def test_crash_count_survives_death_of_the_primary() -> None:
 
 
 @pytest.mark.parametrize("victim", ["primary", "worker"])
-def test_at_most_once_job_is_lost_with_its_worker(victim: str) -> None:
+def test_at_most_once_job_is_lost_when_its_worker_dies(victim: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     if victim == "worker":
@@ -223,7 +223,7 @@ def test_unstarted_at_most_once_jobs_run_after_takeover() -> None:
     assert other.outcomes(jobs) == ends
 
 
-def test_broadcast_loses_only_the_child_of_killed_member() -> None:
+def test_broadcast_loses_only_the_child_job_of_the_killed_member() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
@@ -241,7 +241,7 @@ def test_broadcast_loses_only_the_child_of_killed_member() -> None:
     assert len(cluster.started_runs) == 3
 
 
-def test_broadcast_children_run_once_after_primary_is_killed() -> None:
+def test_child_jobs_of_a_broadcast_run_once_after_the_primary_is_killed() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     (job,) = cluster.peers["a"].put("all")
     cluster.run(100)
@@ -261,7 +261,9 @@ def test_broadcast_children_run_once_after_primary_is_killed() -> None:
 
 @pytest.mark.parametrize(("away_ms", "status"), [(1_500, Status.SUCCEEDED), (15_000, Status.LOST)])
 @pytest.mark.parametrize("after_ms", [0, 100])
-def test_isolated_broadcast_target_succeeds_only_if_back_in_time(after_ms: int, away_ms: int, status: Status) -> None:
+def test_child_job_succeeds_only_if_its_isolated_member_reconnects_in_time(
+    after_ms: int, away_ms: int, status: Status
+) -> None:
     """The child job is lost if its member is declared dead first, and it never runs twice."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     a = cluster.peers["a"]
@@ -284,7 +286,7 @@ def test_isolated_broadcast_target_succeeds_only_if_back_in_time(after_ms: int, 
     assert sorted(item.peer for item in cluster.started_runs) == ["a", "b", "c"][: 2 + has_begun]
 
 
-def test_restarted_broadcast_target_gets_no_second_child_job() -> None:
+def test_restarted_member_does_not_run_the_same_broadcast_again() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
@@ -301,7 +303,7 @@ def test_restarted_broadcast_target_gets_no_second_child_job() -> None:
     assert sorted(item.peer for item in cluster.started_runs) == ["a", "b", "c"]
 
 
-def test_delayed_jobs_survive_owner_and_do_not_run_early() -> None:
+def test_delayed_jobs_survive_a_leader_failover_and_do_not_run_early() -> None:
     cluster = form_cluster("a", "b", "c")
     first = owner(cluster)
     (other, *_) = (peer for peer in survivors(cluster) if peer is not first)
@@ -318,7 +320,7 @@ def test_delayed_jobs_survive_owner_and_do_not_run_early() -> None:
     assert owner(cluster) is not first
 
 
-def test_repeated_owner_kills_skip_and_duplicate_no_scheduled_run() -> None:
+def test_killing_the_leader_repeatedly_neither_skips_nor_duplicates_scheduled_runs() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20, specs=(TICK,))
     for _ in range(3):
         cluster.run(4_700)
@@ -332,7 +334,7 @@ def test_repeated_owner_kills_skip_and_duplicate_no_scheduled_run() -> None:
     assert len(numbers) >= 14
 
 
-def test_all_members_learn_of_new_owner_quickly() -> None:
+def test_all_members_quickly_learn_who_the_new_leader_is() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     first = owner(cluster)
     cluster.kill(first.name)
@@ -344,7 +346,7 @@ def test_all_members_learn_of_new_owner_quickly() -> None:
         assert (last.owner.name, last.is_self, last.epoch) == (new.name, peer is new, 2)
 
 
-def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
+def test_cluster_keeps_working_after_a_primary_and_its_sole_backup_die() -> None:
     """Jobs may be lost in this case, but no caller may wait for ever for one of them."""
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300)
     b = cluster.peers["b"]
@@ -363,7 +365,7 @@ def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
     assert survivor.outcomes([job]) == {"succeeded": 1}
 
 
-def test_result_missed_by_dead_primary_reaches_new_primary() -> None:
+def test_worker_resends_an_unacknowledged_result_to_the_new_primary() -> None:
     """A worker keeps each result until a primary has acknowledged it."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=400)
     a = cluster.peers["a"]
@@ -577,7 +579,7 @@ def run_until_half_imported(cluster: Cluster, jobs: list[JobId]) -> Peer:
                 return peer
 
 
-def test_large_delayed_shard_is_imported_in_due_time_order() -> None:
+def test_large_delayed_queue_is_imported_in_order_of_due_time() -> None:
     cluster = form_cluster("a", "b", "c", limits=TINY)
     first = owner(cluster)
     late, soon = first.put("t", 200, delay_ms=60_000), first.put("t", 200, delay_ms=20_000)
@@ -607,7 +609,7 @@ def test_job_ids_stay_reserved_during_gradual_import() -> None:
 
 
 @pytest.mark.parametrize("back", [True, False])
-def test_delayed_jobs_survive_successor_death_during_import(back: bool) -> None:
+def test_delayed_jobs_survive_if_the_successor_dies_while_importing_them(back: bool) -> None:
     cluster = form_cluster("a", "b", "c", "d", limits=replace(TINY, backups=2))
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=5_000)
@@ -625,7 +627,7 @@ def test_delayed_jobs_survive_successor_death_during_import(back: bool) -> None:
 
 
 @pytest.mark.parametrize("count", [3, 200])
-def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
+def test_old_replicas_are_kept_until_the_imported_jobs_are_replicated_again(count: int) -> None:
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = form_cluster("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))
     a = cluster.peers["a"]

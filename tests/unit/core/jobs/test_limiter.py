@@ -55,7 +55,7 @@ def test_concurrency_limit_is_cluster_wide() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_blocked_jobs_do_not_delay_other_tasks() -> None:
+def test_jobs_blocked_by_a_limit_do_not_delay_other_tasks() -> None:
     cluster = cluster_with(THREE, works_ms=1_000)
     waiting = cluster.peers["a"].put("three", 500)
     cluster.run(50)
@@ -146,7 +146,7 @@ def test_permits_of_a_dead_member_are_released(victim_role: str) -> None:
     assert max_concurrency(surviving_runs, 200) == 3
 
 
-def test_new_owner_counts_jobs_that_are_already_running() -> None:
+def test_new_leader_counts_running_jobs_against_the_concurrency_limit() -> None:
     cluster = cluster_with(THREE, works_ms=3_000)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     jobs = owner.put("three", 12)
@@ -197,7 +197,7 @@ def test_status_counts_jobs_blocked_by_each_limit() -> None:
 # --- strict ordering --------------------------------------------------------------------------------------------------
 
 
-def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
+def test_job_awaiting_a_retry_blocks_only_later_jobs_of_the_same_customer() -> None:
     node = Node(
         TaskSpec("sync", limits=(LimitSpec("sync(customer)", 1, "customer", in_order=True),)),
         capacity=10,
@@ -220,7 +220,7 @@ def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
     assert node.started_jobs == [third]
 
 
-def test_order_holds_when_members_die() -> None:
+def test_ordered_jobs_keep_their_order_when_members_die() -> None:
     cluster = cluster_with(TaskSpec("one", limits=(LimitSpec("one()", 1, in_order=True),)), works_ms=100)
     jobs = [job for _ in range(10) for job in cluster.peers["a"].put("one", 3)]
     for name in ("b", "c"):
@@ -239,7 +239,7 @@ def max_starts_within(started: Iterable[StartedRun], window_ms: int) -> int:
     return max(sum(at_ms <= item < at_ms + window_ms for item in start_times) for at_ms in start_times)
 
 
-def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
+def test_rate_limit_spreads_jobs_over_time_and_is_never_exceeded() -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("call", 100)]
     started_at_ms = cluster.now_ms
@@ -249,7 +249,7 @@ def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
     assert runs[-1].at_ms - started_at_ms < 300 * 1_000 / 48
 
 
-def test_burst_starts_together_and_then_the_rate_applies() -> None:
+def test_burst_of_jobs_starts_at_once_and_then_the_rate_applies() -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=10, per_ms=1_000, burst=5),)))
     jobs = cluster.peers["a"].put("call", 20)
     cluster.run(50)
@@ -258,7 +258,7 @@ def test_burst_starts_together_and_then_the_rate_applies() -> None:
     assert len(cluster.runs_of(jobs)) in (14, 15)
 
 
-def test_unused_burst_is_available_to_later_jobs() -> None:
+def test_unused_burst_allowance_is_available_to_later_jobs() -> None:
     node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000, burst=3),)), capacity=9)
     for _ in range(3):
         (job,) = node.enqueue("call")
@@ -287,7 +287,7 @@ def test_retry_counts_against_the_rate_limit() -> None:
 
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
-def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leaves: bool) -> None:
+def test_rate_limit_is_respected_when_the_leader_changes(starts: int, per_ms: int, leaves: bool) -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)
     for count in (2, starts + 2):
@@ -302,7 +302,7 @@ def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leave
     assert max_starts_within(cluster.runs_of(jobs), per_ms) <= starts
 
 
-def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
+def test_toomany_error_pauses_the_shared_rate_limit_and_uses_no_retry() -> None:
     api = LimitSpec("api", starts=100, per_ms=1_000)
     node = Node(
         TaskSpec("call", limits=(api, LimitSpec("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
@@ -321,7 +321,7 @@ def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
     assert (node.runs[job].attempt, node.runs[job].tries) == (2, 1)
 
 
-def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
+def test_toomany_error_without_a_rate_limit_pauses_only_that_customer() -> None:
     node = Node(TaskSpec("sync", limits=(LimitSpec("sync(customer)", 2, "customer"),)), capacity=9)
     (job,) = node.enqueue("sync", params=params_for(1))
     node.report(replace(node.make_report(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
@@ -331,7 +331,7 @@ def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
     assert {*node.started_jobs} == {job, *same}
 
 
-def test_blocked_limit_survives_failover() -> None:
+def test_paused_rate_limit_stays_paused_after_a_failover() -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     survivor = next(peer for peer in cluster.peers.values() if not peer.is_owner)
@@ -349,7 +349,7 @@ def test_blocked_limit_survives_failover() -> None:
     assert all(item.at_ms >= since_ms + 20_000 for item in cluster.runs_of(jobs))
 
 
-def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
+def test_jobs_keep_their_order_when_several_tasks_compete_for_shared_permits() -> None:
     shared = LimitSpec("shared", running=4)
     node = Node(*[TaskSpec(name, limits=(shared,)) for name in ("left", "right")], capacity=20)
     jobs = {task: node.enqueue(task, 12) for task in ("left", "right")}
@@ -364,7 +364,7 @@ def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
         assert [job for job in started if job in group] == group
 
 
-def test_rate_limit_applies_to_jobs_queued_before_any_start() -> None:
+def test_rate_limit_applies_to_jobs_queued_before_the_node_had_slots() -> None:
     node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000),)))
     jobs = [node.enqueue("call")[0] for _ in range(4)]
     node.capacity(10)

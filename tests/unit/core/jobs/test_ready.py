@@ -58,7 +58,7 @@ def test_jobs_of_one_task_are_fifo(queue: ReadyQueue, ready: Ready) -> None:
     assert queue.take(2, ready, ALL) == []
 
 
-def test_returned_job_goes_first(queue: ReadyQueue, ready: Ready) -> None:
+def test_job_returned_by_a_worker_goes_to_the_front_of_the_queue(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
     queue.push_front("mail", 0, JobId(3))
     assert queue.take(3, ready, ALL) == [3, 1, 2]
@@ -96,7 +96,7 @@ def test_task_without_a_worker_blocks_no_other_task(queue: ReadyQueue, ready: Re
     assert queue.take(9, ready, ALL) == [1, 2]
 
 
-def test_stale_ids_are_skipped_without_using_a_turn(queue: ReadyQueue, ready: Ready) -> None:
+def test_task_does_not_lose_its_turn_because_of_stale_job_ids(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3))
     queue.push("news", 0, ids(11, 12))
     ready -= {JobId(1), JobId(2)}
@@ -108,7 +108,7 @@ def test_id_queued_twice_is_taken_once(queue: ReadyQueue, ready: Ready) -> None:
     assert queue.take(3, ready, ALL) == [1, 2]
 
 
-def test_thousands_of_stale_tasks_are_skipped(queue: ReadyQueue, ready: Ready) -> None:
+def test_thousands_of_tasks_without_ready_jobs_are_skipped(queue: ReadyQueue, ready: Ready) -> None:
     for number in range(3000):
         queue.push(f"task {number}", 0, ids(number))
     queue.push("last", -1, ids(9000))
@@ -158,7 +158,7 @@ def test_child_job_is_taken_only_by_its_member(queues: ReadyQueues) -> None:
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 4])
-def test_pinned_and_shared_queues_take_turns(queues: ReadyQueues, batch_size: int) -> None:
+def test_member_queue_and_shared_queue_take_turns(queues: ReadyQueues, batch_size: int) -> None:
     queues.push(MAIL, ids(*range(50)), None)
     queues.push(CLEAN, ids(*range(100, 150)), ME)
     taken = [job for _ in range(24 // batch_size) for job in queues.take(batch_size, ME, ALL)]
@@ -167,14 +167,16 @@ def test_pinned_and_shared_queues_take_turns(queues: ReadyQueues, batch_size: in
     assert children == sorted(children)
 
 
-def test_pinned_queue_fills_capacity_that_shared_queue_leaves(queues: ReadyQueues) -> None:
+def test_member_queue_uses_the_slots_that_the_shared_queue_leaves_free(queues: ReadyQueues) -> None:
     queues.push(MAIL, ids(1), None)
     queues.push(CLEAN, ids(11, 12, 13), ME)
     assert sorted(queues.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(queues: ReadyQueues, target: Incarnation | None) -> None:
+def test_id_queued_twice_in_a_member_or_shared_queue_is_taken_once(
+    queues: ReadyQueues, target: Incarnation | None
+) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
     queues.push(Header("b", "any", 0), ids(8), None)
@@ -183,7 +185,7 @@ def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(queues: ReadyQueue
     assert sorted(queues.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 
 
-def test_unrunnable_child_job_blocks_no_other_job(queues: ReadyQueues) -> None:
+def test_child_job_that_cannot_run_does_not_block_other_jobs(queues: ReadyQueues) -> None:
     queues.push(CLEAN, ids(1), ME)
     queues.push(MAIL, ids(2), None)
     assert queues.take(9, ME, {MAIL.work_key}) == [2]
@@ -191,7 +193,7 @@ def test_unrunnable_child_job_blocks_no_other_job(queues: ReadyQueues) -> None:
     assert queues.take(9, ME, ALL) == [1]
 
 
-def test_broadcast_job_is_never_dispatched_to_a_worker(queues: ReadyQueues) -> None:
+def test_parent_job_of_a_broadcast_is_never_dispatched_to_a_worker(queues: ReadyQueues) -> None:
     queues.push(CLEAN, ids(1, 2), None)
     assert queues.take(9, ME, ALL) == []
     assert queues.take_broadcasts({MAIL.work_key}) == []
@@ -200,7 +202,7 @@ def test_broadcast_job_is_never_dispatched_to_a_worker(queues: ReadyQueues) -> N
     assert queues.take_broadcasts(ALL) == []
 
 
-def test_pruning_covers_every_queue(queues: ReadyQueues, ready: Ready) -> None:
+def test_pruning_removes_stale_ids_from_every_queue(queues: ReadyQueues, ready: Ready) -> None:
     queues.push(MAIL, ids(1, 2), None)
     queues.push(CLEAN, ids(3, 4), None)
     queues.push(CLEAN, ids(5, 6), ME)
@@ -250,7 +252,7 @@ def test_outdated_due_time_is_skipped(waiting: DueTimes) -> None:
     assert queue.first_due_at_ms() is None
 
 
-def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: DueTimes) -> None:
+def test_pruning_keeps_the_jobs_that_are_still_delayed(waiting: DueTimes) -> None:
     queue = due_queue(waiting, *((number % 7, number) for number in range(50)))
     for number in range(0, 50, 2):
         del waiting[JobId(number)]
@@ -259,7 +261,9 @@ def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: DueTimes) -> None:
     assert queue.take(9) == sorted(ids(*range(1, 50, 2)), key=lambda job: (job % 7, job))
 
 
-def test_due_order_holds_across_many_sorted_runs(waiting: DueTimes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_become_due_in_order_when_stored_in_many_sorted_lists(
+    waiting: DueTimes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(due, "RUN_LENGTH", 5)
     rng = Random(1)
     queue = DueQueue(waiting)
@@ -288,7 +292,7 @@ def test_due_order_holds_across_many_sorted_runs(waiting: DueTimes, monkeypatch:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_due_order_holds_with_stale_and_duplicate_keys(seed, monkeypatch):
+def test_jobs_become_due_in_order_despite_stale_and_duplicate_entries(seed, monkeypatch):
     monkeypatch.setattr("zhero.core.jobs.due.RUN_LENGTH", 7)
     rng, due_times = random.Random(seed), {}
     queue = DueQueue(lambda at_ms, job: due_times.get(job) == at_ms)

@@ -90,7 +90,7 @@ def test_repeatedly_dropped_outcomes_leak_no_memory(store: ResultStore, monkeypa
     assert store.outcome(B) is SUCCEEDED
 
 
-def test_keyed_id_expires_after_its_ttl(store: ResultStore) -> None:
+def test_custom_id_expires_after_its_ttl(store: ResultStore) -> None:
     store.add_keyed_id(A, 100)
     assert A in store
     assert A in store
@@ -103,7 +103,7 @@ def test_keyed_id_expires_after_its_ttl(store: ResultStore) -> None:
     assert store.deadline_ms() is None
 
 
-def test_keyed_id_ttl_counts_from_the_last_finish(store: ResultStore) -> None:
+def test_ttl_of_a_custom_id_restarts_when_the_job_finishes_again(store: ResultStore) -> None:
     store.add_keyed_id(A, 0)
     store.add_keyed_id(A, 500)
     store.expire(1000)
@@ -112,13 +112,13 @@ def test_keyed_id_ttl_counts_from_the_last_finish(store: ResultStore) -> None:
     assert A not in store
 
 
-def test_full_store_evicts_the_oldest_keyed_id(store: ResultStore) -> None:
+def test_full_store_evicts_the_oldest_custom_id(store: ResultStore) -> None:
     for at_ms, job in enumerate((A, B, C)):
         store.add_keyed_id(job, at_ms)
     assert [job for job in (A, B, C) if job in store] == [B, C]
 
 
-def test_keyed_id_added_repeatedly_stays_stored(store: ResultStore) -> None:
+def test_custom_id_that_is_added_repeatedly_stays_stored(store: ResultStore) -> None:
     store.add_keyed_id(A, 0)
     for at_ms in range(1, 4):
         store.add_keyed_id(B, at_ms)
@@ -131,7 +131,7 @@ def imported(store: ResultStore) -> list[JobId]:
     return [job for job in (A, B, C, D) if store.was_imported(job)]
 
 
-def test_imported_ids_are_kept_while_old_primary_may_return(store: ResultStore) -> None:
+def test_ids_of_imported_jobs_are_kept_while_the_old_primary_may_return(store: ResultStore) -> None:
     store.mark_imported([A, B])
     store.mark_imported([C])
     store.expire(1_000)

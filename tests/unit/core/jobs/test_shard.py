@@ -110,7 +110,7 @@ def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None
     assert not shard.assigned_counts
 
 
-def test_carried_headers_are_freed_with_their_jobs() -> None:
+def test_context_headers_are_freed_when_their_jobs_finish() -> None:
     shard = new_shard()
     traced = replace(MAIL, carried=(("trace", "ab"),))
     shard.apply(put(A, B, header=traced, params=b"12345"))
@@ -144,7 +144,7 @@ def test_size_and_state_counts_track_every_transition() -> None:
     assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
 
 
-def test_attempts_count_all_starts_and_tries_only_counted_ones() -> None:
+def test_every_start_counts_as_an_attempt_but_not_always_as_a_try() -> None:
     shard = new_shard()
     shard.apply(put(A))
     for counted in (True, False, True):
@@ -168,7 +168,7 @@ def test_attempt_reported_by_two_primaries_counts_once() -> None:
     assert (info.state, info.attempt, info.tries, info.node) == (JobState.ASSIGNED, 1, 0, OTHER)
 
 
-def test_returned_job_uses_no_attempt_and_goes_first() -> None:
+def test_returned_job_keeps_its_attempt_number_and_is_dispatched_first() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C))
     assert shard.take(2, ME, ALL) == [A, B]
@@ -313,7 +313,7 @@ def test_jobs_finishing_together_keep_their_own_results(has_started, last) -> No
     shard.check()
 
 
-def test_jobs_that_finish_first_attempt_need_no_records() -> None:
+def test_jobs_that_finish_on_their_first_attempt_allocate_no_records() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(put(C, D))
@@ -351,7 +351,7 @@ def test_job_record_is_created_on_demand() -> None:
     shard.check()
 
 
-def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
+def test_finishing_a_job_twice_in_one_entry_raises_bug() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
@@ -359,12 +359,12 @@ def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
 
-def test_duplicate_job_id_in_one_put_is_a_bug() -> None:
+def test_entry_that_adds_the_same_job_id_twice_raises_bug() -> None:
     with pytest.raises(Bug, match="twice"):
         new_shard().apply(put(A, A))
 
 
-def test_job_without_stored_result_leaves_a_tombstone() -> None:
+def test_id_of_a_finished_job_is_remembered_even_without_a_stored_result() -> None:
     shard = new_shard()
     shard.apply(put(A, header=Header("mail", result_ttl_ms=0)))
     shard.apply(Done([A], [CANCELLED], 1))
@@ -386,7 +386,7 @@ def test_oldest_dead_letter_is_evicted_and_reported() -> None:
     assert evicted == [None, None, B]
 
 
-def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
+def test_custom_id_is_remembered_through_a_failure_and_a_retry() -> None:
     shard = new_shard(id_ttl_ms=10**6)
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))
     shard.apply(put(B))
@@ -428,7 +428,7 @@ def test_child_job_is_dispatched_only_to_its_member() -> None:
     assert (info.parent, info.node, info.scope) == (A, ME, "all")
 
 
-def test_retried_child_job_stays_pinned_to_its_member() -> None:
+def test_retried_child_job_still_runs_only_on_its_member() -> None:
     shard = new_shard()
     local_child, _ = start_broadcast(shard)
     shard.take(9, ME, ALL)
@@ -468,7 +468,7 @@ def test_imported_results_supply_missing_child_outcomes() -> None:
     assert shard.results.child_outcomes(B) is shard.results.child_outcomes(C) is None  # these broadcasts never ran
 
 
-def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
+def test_retried_dead_child_job_becomes_a_standalone_job_on_the_same_member() -> None:
     shard = new_shard()
     local_child, _ = start_broadcast(shard)
     shard.apply(Assigned([local_child], ME))
@@ -481,7 +481,7 @@ def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
     assert shard.take(9, ME, ALL) == [local_child]
 
 
-def test_repeated_broadcast_replaces_dead_child_with_same_id() -> None:
+def test_repeated_broadcast_replaces_a_dead_child_job_that_has_the_same_id() -> None:
     shard = new_shard()
     (child,) = start_broadcast(shard, members=(ME,))
     shard.apply(Assigned([child], ME))
@@ -536,7 +536,7 @@ def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
+def test_due_time_postponed_while_an_occurrence_runs_is_kept(fixed_rate: bool) -> None:
     shard = shard_with_schedule()
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(ScheduleStopped("tick"))
@@ -566,7 +566,7 @@ def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
     assert shard.finished[-1].number == 0
 
 
-def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
+def test_schedule_entry_that_is_out_of_sequence_raises_bug() -> None:
     for entry in (
         ScheduleAdvanced(TICK, occurrence_id("tick", 7), 7, 1001, 0),
         ScheduleAdvanced(Header("unknown"), occurrence_id("unknown", 1), 1, 1001, 0),
@@ -587,7 +587,7 @@ def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
 # --- invariant checks -------------------------------------------------------------------------------------------------
 
 
-def test_check_detects_each_kind_of_corruption() -> None:
+def test_consistency_check_detects_each_kind_of_corruption() -> None:
     def lose_a_job(shard: Shard) -> None:
         del shard.ready[A]
 
@@ -633,7 +633,7 @@ def test_check_detects_each_kind_of_corruption() -> None:
             shard.check()
 
 
-def test_check_detects_a_job_lost_without_an_entry() -> None:
+def test_consistency_check_detects_a_job_removed_without_a_log_entry() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.check()

@@ -72,7 +72,7 @@ def test_checkpoint_survives_restart_from_journal() -> None:
     assert cluster.runs_of([job])[-1].run.checkpoint == PAGE
 
 
-def test_saving_a_checkpoint_does_not_reset_tries() -> None:
+def test_saving_a_checkpoint_does_not_reset_the_retry_count() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)
@@ -84,7 +84,9 @@ def test_saving_a_checkpoint_does_not_reset_tries() -> None:
 
 
 @pytest.mark.parametrize("protocol", [0, 1])
-def test_checkpoint_entry_is_not_sent_to_0_1_0_backup(monkeypatch: pytest.MonkeyPatch, protocol: int) -> None:
+def test_checkpoint_entry_is_not_sent_to_a_backup_of_the_first_release(
+    monkeypatch: pytest.MonkeyPatch, protocol: int
+) -> None:
     monkeypatch.setattr(membership, "PROTOCOL", protocol)  # the version that heartbeats announce
     cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a = cluster.peers["a"]

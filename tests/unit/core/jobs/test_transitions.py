@@ -116,11 +116,11 @@ def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[En
     assert shard.state(JOB) is TRANSITIONS[state, kind]
 
 
-def test_put_with_due_time_makes_job_delayed() -> None:
+def test_job_added_with_a_due_time_is_delayed() -> None:
     assert shard_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
 
 
-def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
+def test_job_released_from_doubt_before_its_due_time_becomes_delayed() -> None:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
     shard.apply(DoubtCleared([JOB]))
@@ -130,7 +130,7 @@ def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
     assert shard.take_due(50) == [JOB]
 
 
-def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
+def test_job_of_an_unreachable_primary_becomes_doubtful_when_a_worker_returns_it() -> None:
     shard = Shard("own", ME, 1, Limits())
     assigned = replace(DOUBTFUL_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
@@ -147,7 +147,7 @@ def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: JobState
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in TRANSITIONS])
-def test_unlisted_transition_is_a_bug(state: JobState, kind: type[Entry]) -> None:
+def test_transition_missing_from_the_table_raises_bug(state: JobState, kind: type[Entry]) -> None:
     shard = shard_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
         shard.allows(JOB, kind)

@@ -47,7 +47,7 @@ def restarted(cluster: Cluster, name: str = "a", run_duration_ms: int | None = 5
     return peer
 
 
-def test_slow_disk_delays_only_the_first_enqueue() -> None:
+def test_slow_disk_delays_only_the_first_enqueue_call() -> None:
     cluster, node = single_node()
     assert time_to_accept(cluster, node) <= AT_ONCE_MS
     cluster.run(100)
@@ -67,7 +67,7 @@ def test_slow_disk_delays_only_the_first_enqueue() -> None:
     assert cluster.repeated_jobs([*jobs, *later]) == set()
 
 
-def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
+def test_jobs_are_accepted_while_the_disk_is_full_and_journaled_later() -> None:
     cluster, node = single_node()
     before = node.put("t", 20, delay_ms=60_000)
     cluster.run(20)
@@ -85,7 +85,7 @@ def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
     assert cluster.repeated_jobs([*before, *meanwhile, *finished]) == set()
 
 
-def test_node_continues_without_a_failed_journal() -> None:
+def test_node_continues_without_its_journal_after_the_journal_fails() -> None:
     cluster, node = single_node()
     waiting = node.put("t", 3, delay_ms=1_000)
     node.can_write = False
@@ -98,7 +98,7 @@ def test_node_continues_without_a_failed_journal() -> None:
     assert node.events_of(DiskFailed) == []
 
 
-def test_backup_with_a_late_journal_acknowledges_from_memory() -> None:
+def test_backup_with_a_slow_disk_acknowledges_entries_before_writing_them() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=5, limits=LIMITS, disks=True)
     primary, backup = cluster.peers.values()
     backup.write_duration_ms = 60_000

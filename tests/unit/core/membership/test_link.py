@@ -90,7 +90,7 @@ def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     assert [frame.reliable for frame in local.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
 
 
-def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
+def test_new_ack_extends_the_resend_timeout_by_the_measured_round_trip() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     local.send_ping(2, FAST_RESEND_MS)
@@ -123,7 +123,7 @@ def test_slow_round_trips_cause_no_resends() -> None:
         assert local.receive(ack_frames(number), now_ms) == []
 
 
-def test_ack_on_data_frame_triggers_resend_only_after_timeout() -> None:
+def test_piggybacked_ack_triggers_a_resend_only_after_the_timeout() -> None:
     local, remote = pair()
     local.send_ping(1, 0)
     assert not any(frame.reliable for frame in local.receive(remote.send_ping(1, 0), LAN.resend_ms - 1))
@@ -179,7 +179,7 @@ def test_query_right_after_outage_reaches_all_members() -> None:
 REPORTS_ACKED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
 
 
-def test_report_ack_is_piggybacked_on_next_frame() -> None:
+def test_ack_for_job_reports_is_sent_with_the_next_frame() -> None:
     local, remote = pair()
     local.outbox.send_reliable(THERE, REPORTS_ACKED)
     assert local.flush(0) == []
@@ -188,7 +188,7 @@ def test_report_ack_is_piggybacked_on_next_frame() -> None:
     assert remote.received == [REPORTS_ACKED, Ping(1)]
 
 
-def test_report_ack_is_sent_alone_after_ack_delay() -> None:
+def test_ack_for_job_reports_is_sent_alone_after_the_ack_delay() -> None:
     local, _ = pair()
     for now_ms in (0, 10):
         local.outbox.send_reliable(THERE, REPORTS_ACKED)
@@ -197,7 +197,7 @@ def test_report_ack_is_sent_alone_after_ack_delay() -> None:
     assert [frame.reliable for frame in local.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
 
 
-def test_report_ack_is_piggybacked_on_unreliable_message() -> None:
+def test_ack_for_job_reports_is_sent_with_an_unreliable_message() -> None:
     local, _ = pair()
     local.outbox.send_reliable(THERE, REPORTS_ACKED)
     local.outbox.send(THERE, Pong(1))

@@ -90,7 +90,7 @@ def test_jobs_repeated_across_partition_get_higher_attempt_numbers() -> None:
         assert all(item.run.attempt > first.run.attempt for item in again)
 
 
-def test_older_of_two_nodes_continues_in_partition() -> None:
+def test_only_the_older_of_two_nodes_accepts_jobs_during_a_partition() -> None:
     cluster = form_cluster("a", "b", limits=MAJORITY)
     old, young = sorted(cluster.peers.values(), key=lambda peer: peer.engine.members(0)[0].member.name != peer.name)
     partition(cluster, "a")
@@ -138,7 +138,7 @@ def test_members_that_left_stop_counting_as_voters() -> None:
     assert isinstance(cluster.peers["e"].answer, Accepted)
 
 
-def test_survivor_of_mass_failure_waits_for_new_members() -> None:
+def test_survivor_of_a_mass_failure_refuses_jobs_until_new_members_join() -> None:
     cluster = form_cluster("a", "b", "c", limits=MAJORITY)
     jobs = cluster.peers["c"].put("t", 20)
     cluster.run(200)
@@ -158,7 +158,7 @@ def test_survivor_of_mass_failure_waits_for_new_members() -> None:
     assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
 
 
-def test_callers_wait_limited_time_for_first_quorum() -> None:
+def test_callers_wait_only_a_limited_time_for_the_first_quorum() -> None:
     cluster = Cluster(Limits(majority=True, quorum=2))
     one = cluster.start("a", "b")
     one.run_duration_ms = 5
@@ -176,7 +176,7 @@ def test_callers_wait_limited_time_for_first_quorum() -> None:
     assert cluster.runs_by_peer(early).keys() == {"a"}
 
 
-def test_single_node_is_its_own_majority() -> None:
+def test_single_node_has_a_majority_by_itself() -> None:
     cluster = Cluster(MAJORITY)
     one = cluster.start("a")
     one.run_duration_ms = 5
@@ -185,7 +185,7 @@ def test_single_node_is_its_own_majority() -> None:
     assert isinstance(one.answer, Accepted)
 
 
-def test_one_way_connection_grants_no_lease() -> None:
+def test_node_that_can_send_but_not_receive_gets_no_lease() -> None:
     cluster = form_cluster("a", "b", "c", limits=MAJORITY, run_duration_ms=20)
     for other in "bc":
         cluster.cut(other, "a", both=False)  # a can send, but receives nothing
@@ -194,7 +194,7 @@ def test_one_way_connection_grants_no_lease() -> None:
     assert isinstance(cluster.peers["a"].answer, Refused)
 
 
-def test_takeover_waits_for_lease_of_killed_primary() -> None:
+def test_takeover_waits_until_the_lease_of_the_killed_primary_expires() -> None:
     cluster = form_cluster("a", "b", "c", limits=MAJORITY, run_duration_ms=500)
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(200)
@@ -222,7 +222,7 @@ def test_takeover_proceeds_when_primary_restarts_without_journal() -> None:
 
 
 @pytest.mark.parametrize("mode", ["majority", "available"])
-def test_first_restarted_node_waits_only_in_majority_mode(mode: str) -> None:
+def test_first_node_to_restart_waits_for_peers_only_in_majority_mode(mode: str) -> None:
     limits = Limits(majority=mode == "majority")
     cluster = form_cluster("a", "b", "c", limits=limits, disks=True, run_duration_ms=None)
     jobs = cluster.peers["a"].put("t", 10)
@@ -272,12 +272,14 @@ def grant(majority: Majority, *numbers: int, at_ms: int) -> bool:
 @pytest.mark.parametrize(
     ("members", "grant_count", "has_lease"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)]
 )
-def test_majority_is_more_than_half_or_half_with_oldest(members: int, grant_count: int, has_lease: bool) -> None:
+def test_majority_needs_over_half_the_members_or_half_including_the_oldest(
+    members: int, grant_count: int, has_lease: bool
+) -> None:
     majority, _ = majority_of(members)
     assert grant(majority, *range(2, 2 + grant_count), at_ms=1_000) is has_lease
 
 
-def test_lease_expires_without_new_grants() -> None:
+def test_lease_expires_unless_other_members_renew_it() -> None:
     majority, _ = majority_of(3)
     assert grant(majority, 2, at_ms=1_000)
     majority.update_lease(1_000 + LEASE_MS - 1)
@@ -286,14 +288,14 @@ def test_lease_expires_without_new_grants() -> None:
     assert not majority.has_lease
 
 
-def test_grant_with_future_timestamp_is_ignored() -> None:
+def test_lease_renewal_with_a_future_timestamp_is_ignored() -> None:
     majority, _ = majority_of(3)
     majority.record_grant(member(2).incarnation, 999_999, 1_000)
     majority.update_lease(1_000)
     assert not majority.has_lease
 
 
-def test_rejoining_discards_all_grants() -> None:
+def test_node_loses_its_lease_when_it_rejoins() -> None:
     majority, _ = majority_of(3)
     assert grant(majority, 2, 3, at_ms=1_000)
     majority.reset_after_rejoin()
@@ -301,7 +303,7 @@ def test_rejoining_discards_all_grants() -> None:
     assert not majority.has_lease
 
 
-def test_dead_voters_expire_only_while_node_has_lease() -> None:
+def test_dead_members_stop_counting_as_voters_only_while_the_lease_is_held() -> None:
     majority, member_list = majority_of(5)
     assert grant(majority, 2, 3, at_ms=1_000)
     for number in (4, 5):

@@ -107,7 +107,7 @@ def test_nodes_starting_together_form_one_cluster() -> None:
     assert peers[0].events_of(Joined)[0].join_number == 1  # it was started first
 
 
-def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
+def test_node_starts_alone_if_its_seeds_are_unresponsive_and_merges_later() -> None:
     cluster = Cluster()
     early = cluster.start("a", "b")
     early.define(HELLO)
@@ -123,7 +123,7 @@ def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
     assert early.member_names == late.member_names == ["a", "b"]
 
 
-def test_leaving_before_joining_refuses_waiting_callers() -> None:
+def test_pending_calls_are_refused_if_the_node_leaves_before_it_has_joined() -> None:
     cluster = Cluster()
     early = cluster.start("a", "b")
     early.define(HELLO)
@@ -170,7 +170,7 @@ def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
         assert {event.cause for event in peer.events_of(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
 
 
-def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
+def test_refused_connection_marks_a_member_dead_if_no_peer_can_confirm_it() -> None:
     cluster, a, b, c = three()
     b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
@@ -179,7 +179,7 @@ def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
     assert c.incarnation not in a.links
 
 
-def test_successful_probe_by_another_member_overrules_refusal() -> None:
+def test_member_stays_alive_if_another_member_can_still_connect_to_it() -> None:
     cluster, a, _, c = three()
     a.report_connection_lost(c.incarnation)
     a.do(lambda now_ms: a.engine.handle_probe_result(c.incarnation, ProbeResult.GONE, now_ms))
@@ -191,7 +191,7 @@ def test_successful_probe_by_another_member_overrules_refusal() -> None:
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("span_ms", [100, 900])
-def test_briefly_refusing_firewall_causes_no_death(size: int, span_ms: int) -> None:
+def test_no_member_is_declared_dead_when_a_firewall_briefly_refuses_connections(size: int, span_ms: int) -> None:
     """While firewall rules are reloaded, connections break and new ones are refused."""
     cluster = Cluster()
     names = [f"n{number}" for number in range(size)]
@@ -213,7 +213,7 @@ def test_briefly_refusing_firewall_causes_no_death(size: int, span_ms: int) -> N
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_kill_on_another_host_is_detected_in_about_a_second(size: int) -> None:
+def test_node_killed_on_another_host_is_detected_in_about_a_second(size: int) -> None:
     cluster = Cluster()
     cluster.is_one_host = False
     names = [f"n{number}" for number in range(size)]
@@ -226,7 +226,7 @@ def test_kill_on_another_host_is_detected_in_about_a_second(size: int) -> None:
         assert peer.member_names == names[:-1]
 
 
-def test_refused_probe_is_ignored_before_first_heartbeat() -> None:
+def test_refused_connection_is_ignored_until_the_member_has_sent_a_heartbeat() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -310,7 +310,7 @@ def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
-def test_node_can_join_after_highest_possible_join_number() -> None:
+def test_node_can_join_even_if_a_member_has_the_highest_join_number() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -331,7 +331,7 @@ def _update_of(peer: Peer) -> MemberUpdate:
     return MemberUpdate(peer.engine.me, MemberState.ALIVE, 0, 0)
 
 
-def test_stopped_node_is_suspected_then_declared_dead() -> None:
+def test_suspended_node_is_first_suspected_and_then_declared_dead() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
@@ -344,7 +344,7 @@ def test_stopped_node_is_suspected_then_declared_dead() -> None:
     }
 
 
-def test_briefly_stopped_node_refutes_suspicion() -> None:
+def test_briefly_suspended_node_clears_the_suspicion_against_it() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(4_500)
@@ -361,7 +361,7 @@ def test_briefly_stopped_node_refutes_suspicion() -> None:
     ]
 
 
-def test_paused_node_is_confirmed_despite_slow_ping_replies() -> None:
+def test_stalled_node_confirms_its_membership_despite_slow_ping_replies() -> None:
     cluster, _, _, c = three()
     cluster.latency_ms = LAN.ping_ms
     c.stopped = True
@@ -421,7 +421,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     assert b.replies[ref] == JobResult(JobId(7), SUCCEEDED)
 
 
-def test_node_with_blocked_loop_is_lagging_not_dead() -> None:
+def test_node_with_a_blocked_event_loop_is_lagging_but_not_dead() -> None:
     cluster, a, b, c = three()
     c.blocked_since_ms = cluster.now_ms
     cluster.run(30_000)
@@ -474,7 +474,7 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
 # --- suspicion ----------------------------------------------------------------------------------------------------
 
 
-def test_refutation_is_repeated_to_member_that_missed_it() -> None:
+def test_suspected_node_repeats_its_denial_to_a_member_that_missed_it() -> None:
     cluster, a, b, c = three()
     _send_suspicion(a, b, count=1)
     assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 2), (c.incarnation, 2)}
@@ -486,7 +486,7 @@ def test_refutation_is_repeated_to_member_that_missed_it() -> None:
     assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 3), (c.incarnation, 3)}
 
 
-def test_suspicion_from_unknown_node_triggers_introduction() -> None:
+def test_node_suspected_by_an_unknown_peer_replies_with_its_member_list() -> None:
     cluster, a, b, c = three()
     alone = cluster.start("x")
     cluster.cut("a", "x")
@@ -509,7 +509,7 @@ def test_suspicion_from_unknown_node_triggers_introduction() -> None:
     assert "x" in a.member_names
 
 
-def test_suspicion_sent_to_suspect_identifies_the_sender() -> None:
+def test_message_to_a_suspected_node_identifies_the_sender() -> None:
     cluster, a, _, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
@@ -596,7 +596,7 @@ def test_node_that_left_is_not_contacted_again() -> None:
     assert len(cluster.frames) == sent
 
 
-def test_duplicate_of_live_node_is_rejected() -> None:
+def test_second_node_with_the_id_of_a_live_node_is_rejected() -> None:
     cluster, a, b, c = three()
     copy = _start_duplicate(cluster, c)
     cluster.run(2_000)
@@ -606,7 +606,7 @@ def test_duplicate_of_live_node_is_rejected() -> None:
     assert c.events_of(IdentityTaken) == []
 
 
-def test_duplicate_that_started_alone_loses_despite_earlier_boot_time() -> None:
+def test_duplicate_node_that_started_alone_is_rejected_although_it_booted_first() -> None:
     cluster, a, b, c = three()
     copy = Peer(cluster, "again", [], c.incarnation.boot - 1, node=c.incarnation.node)
     cluster.peers["again"] = copy
@@ -619,7 +619,7 @@ def test_duplicate_that_started_alone_loses_despite_earlier_boot_time() -> None:
     assert c.events_of(IdentityTaken) == []
 
 
-def test_restart_with_same_id_replaces_undetected_dead_node() -> None:
+def test_restarted_node_replaces_its_old_process_before_the_death_is_detected() -> None:
     cluster, a, b, c = three()
     c.running = False  # the others have not noticed yet
     again = _start_duplicate(cluster, c)
@@ -657,7 +657,7 @@ def _start_duplicate(cluster: Cluster, original: Peer) -> Peer:
 # --- cluster-wide queries ---------------------------------------------------------------------------------------------
 
 
-def test_queries_cover_all_members() -> None:
+def test_queries_collect_data_from_all_members() -> None:
     cluster, a, b, c = three()
     for number, peer in enumerate((a, b, c)):
         peer.define(HELLO)
@@ -723,7 +723,7 @@ def test_delay_before_starting_alone_is_configurable() -> None:
     assert alone.engine.has_joined
 
 
-def test_blocked_node_reads_replies_before_starting_alone() -> None:
+def test_stalled_node_reads_pending_replies_before_it_starts_its_own_cluster() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     cluster.start("a")
     cluster.run(1_500)
@@ -738,7 +738,7 @@ def test_blocked_node_reads_replies_before_starting_alone() -> None:
     assert late.member_names == ["a", "b"]
 
 
-def test_suspicion_of_recently_seen_member_is_not_adopted() -> None:
+def test_node_does_not_suspect_a_member_it_has_recently_seen() -> None:
     """Otherwise each member list exchange would spread it again, and a large cluster would never converge."""
     cluster, a, b, c = three()
     update = MemberUpdate(b.engine.me, MemberState.SUSPECT, 1, 0)

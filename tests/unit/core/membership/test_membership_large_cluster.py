@@ -32,7 +32,7 @@ def large_cluster(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
 
 
 @pytest.mark.parametrize(("members", "times"), [(1, 1), (25, 1), (26, 2), (50, 2), (51, 3), (1_000, 40)])
-def test_heartbeats_received_per_interval_are_bounded(members: int, times: int) -> None:
+def test_number_of_heartbeats_received_per_interval_is_bounded(members: int, times: int) -> None:
     assert heartbeat_scale(members) == times
     assert (members - 1) / times <= HEARTBEATS_PER_INTERVAL_COUNT
 
@@ -59,7 +59,7 @@ def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
     assert len(cluster.sent(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
 
 
-def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
+def test_large_cluster_requests_the_unknown_task_table_of_a_new_member() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     odd = cluster.start("odd", "n0", has_older_local_node=True)
     odd.define(TaskSpec("only-here"))
@@ -68,7 +68,7 @@ def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
         assert ["only-here"] in [status.tasks for status in peer.engine.members(peer.clock_ms)]
 
 
-def test_join_attempts_double_the_number_of_seeds() -> None:
+def test_each_join_attempt_contacts_twice_as_many_seeds() -> None:
     cluster = Cluster()
     newcomer = cluster.start("late", *(f"n{number}" for number in range(20)))
     counts = [len(cluster.sent(SyncMembers))]
@@ -80,7 +80,7 @@ def test_join_attempts_double_the_number_of_seeds() -> None:
     assert not newcomer.engine.has_joined
 
 
-def test_node_with_older_local_node_delays_bootstrapping() -> None:
+def test_node_waits_for_an_older_local_node_before_starting_a_cluster() -> None:
     """Otherwise slow replies would make many nodes that start together form separate clusters."""
     cluster = Cluster()
     cluster.start("eldest")
@@ -96,7 +96,7 @@ def test_node_with_older_local_node_delays_bootstrapping() -> None:
     assert busy.member_names == ["eldest", "busy", "younger"]
 
 
-def test_nodes_with_silent_older_node_form_one_cluster() -> None:
+def test_nodes_form_one_cluster_even_if_the_older_node_is_unresponsive() -> None:
     cluster = Cluster()
     cluster.start("mute").stopped = True
     one = cluster.start("one", "mute", has_older_local_node=True)
@@ -105,7 +105,7 @@ def test_nodes_with_silent_older_node_form_one_cluster() -> None:
     assert one.member_names == two.member_names == ["one", "two"]
 
 
-def test_new_nodes_wait_for_a_slow_seed_instead_of_founding_a_second_cluster() -> None:
+def test_new_nodes_wait_for_a_slow_seed_before_starting_their_own_cluster() -> None:
     cluster = form_cluster("old")
     for name in ("one", "two"):
         cluster.start(name, "old", "one", "two")

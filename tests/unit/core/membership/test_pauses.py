@@ -55,7 +55,7 @@ def test_paused_task_accepts_jobs_but_does_not_start_them() -> None:
     assert node.ask(PauseJobs("mail", is_lifted=True)) == ActionResult(False)
 
 
-def test_pause_by_arguments_holds_matching_jobs_in_order() -> None:
+def test_jobs_paused_by_argument_value_resume_in_their_original_order() -> None:
     node = node_with(MAIL)
     seven = params(customer=7)
     assert node.ask(PauseJobs("mail", seven)) == ActionResult(True)
@@ -69,7 +69,7 @@ def test_pause_by_arguments_holds_matching_jobs_in_order() -> None:
     assert node.started_jobs == waiting
 
 
-def test_pause_applies_to_jobs_that_are_already_queued() -> None:
+def test_pause_rule_applies_to_jobs_that_are_already_queued() -> None:
     node = node_with(MAIL, capacity=1)
     (first,) = node.enqueue("mail")
     paused = [node.enqueue("mail", params=params(customer=7))[0] for _ in range(2)]
@@ -84,7 +84,7 @@ def test_pause_applies_to_jobs_that_are_already_queued() -> None:
     assert node.started_jobs == paused[1:]
 
 
-def test_pause_applies_to_retries() -> None:
+def test_pause_rule_applies_to_retries() -> None:
     node = node_with(MAIL)
     (job,) = node.enqueue("mail", params=params(customer=7))
     node.ask(PauseJobs("mail", params(customer=7)))
@@ -95,7 +95,7 @@ def test_pause_applies_to_retries() -> None:
     assert node.started_jobs == [job]
 
 
-def test_timed_pause_expires() -> None:
+def test_pause_rule_expires_after_its_duration() -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", for_ms=5_000))
     (job,) = node.enqueue("mail")
@@ -106,7 +106,7 @@ def test_timed_pause_expires() -> None:
 
 
 @pytest.mark.parametrize("spec", [TaskSpec("tick", frequency_ms=60_000), TaskSpec("tick", cron="60000 UTC")])
-def test_scheduled_runs_are_skipped_during_a_pause(spec: TaskSpec) -> None:
+def test_scheduled_runs_are_skipped_while_the_task_is_paused(spec: TaskSpec) -> None:
     node = node_with(spec)
     node.ask(PauseJobs("tick"))
     node.tick(10 * 60_000)
@@ -129,7 +129,7 @@ def test_paused_broadcast_does_not_start() -> None:
     assert len(node.starts) == 1
 
 
-def test_pause_emits_an_event_and_periodic_reminders() -> None:
+def test_pausing_a_task_emits_an_event_and_periodic_reminders() -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", for_ms=3 * REMIND_MS))
     assert node.events == [TaskPaused("mail", NO_PARAMS, 0, 3 * REMIND_MS)]
@@ -154,7 +154,7 @@ def test_pausing_an_unknown_task_is_refused() -> None:
     assert node_with(MAIL).ask(PauseJobs("male")) == Refused(Refusal.UNKNOWN_TASK, "male")
 
 
-def test_newer_pause_update_wins_in_any_arrival_order() -> None:
+def test_newer_update_of_a_pause_rule_wins_in_any_arrival_order() -> None:
     on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, is_lifted=True)
     for updates in ([on, off], [off, on]):
         pauses = Pauses()
@@ -167,7 +167,7 @@ def test_newer_pause_update_wins_in_any_arrival_order() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_pause_applies_to_current_and_future_members() -> None:
+def test_pause_rule_applies_to_current_and_future_members() -> None:
     cluster = form_cluster("a", "b", "c")
     assert cluster.peers["b"].ask_and_wait(PauseJobs("t")) == ActionResult(True)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t")]
@@ -182,13 +182,13 @@ def test_pause_applies_to_current_and_future_members() -> None:
     assert later.outcomes(jobs) == {"succeeded": 4}
 
 
-def test_pause_reply_lists_unreachable_members() -> None:
+def test_reply_to_a_pause_call_lists_unreachable_members() -> None:
     cluster = form_cluster("a", "b", "c")
     cluster.peers["c"].stopped = True
     assert cluster.peers["a"].ask_and_wait(PauseJobs("t")) == ActionResult(True, ["c"])
 
 
-def test_pause_survives_member_deaths() -> None:
+def test_task_stays_paused_when_members_die() -> None:
     cluster = form_cluster("a", "b", "c")
     cluster.peers["a"].ask_and_wait(PauseJobs("t"))
     jobs = cluster.peers["b"].put("t", 3)
@@ -201,7 +201,7 @@ def test_pause_survives_member_deaths() -> None:
     assert cluster.peers["c"].outcomes(jobs) == {"succeeded": 3}
 
 
-def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
+def test_member_returning_from_a_partition_does_not_pause_a_resumed_task_again() -> None:
     cluster = form_cluster("a", "b", "c")
     cluster.peers["a"].ask_and_wait(PauseJobs("t"))
     for other in "ab":
@@ -215,7 +215,7 @@ def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
     assert cluster.peers["a"].outcomes(jobs) == {"succeeded": 3}
 
 
-def test_pause_survives_restart_from_journal() -> None:
+def test_task_stays_paused_after_a_restart_from_the_journal() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.run_duration_ms = 5

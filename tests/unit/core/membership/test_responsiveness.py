@@ -22,7 +22,7 @@ def drop_requests(cluster, monkeypatch):
     monkeypatch.setattr(cluster, "deliver", lambda *_: None)
 
 
-def test_unresponsive_member_is_reported_once_and_again_when_it_recovers(monkeypatch):
+def test_member_is_reported_once_when_it_becomes_unresponsive_and_once_on_recovery(monkeypatch):
     cluster, a, _ = pair()
     with monkeypatch.context() as patch:
         drop_requests(cluster, patch)
@@ -33,7 +33,7 @@ def test_unresponsive_member_is_reported_once_and_again_when_it_recovers(monkeyp
     assert reports(a) == [("b", False), ("b", True)]
 
 
-def test_member_with_a_blocked_loop_is_not_reported(monkeypatch):
+def test_member_with_a_blocked_event_loop_is_not_reported_as_unresponsive(monkeypatch):
     cluster, a, b = pair()
     b.blocked_since_ms = cluster.now_ms
     drop_requests(cluster, monkeypatch)

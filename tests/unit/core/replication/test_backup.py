@@ -56,7 +56,9 @@ def entries(*replacements: Entry) -> Callable[[AppendEntries], Message]:
         entries(ScheduleStopped("nothing")),
     ],
 )
-def test_invalid_entries_drop_the_replica_and_cause_a_resync(replacement: Callable[[AppendEntries], Message]) -> None:
+def test_backup_drops_its_replica_and_resynchronizes_after_invalid_entries(
+    replacement: Callable[[AppendEntries], Message],
+) -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     corrupt_next_entries(cluster, replacement)
@@ -71,7 +73,7 @@ def test_invalid_entries_drop_the_replica_and_cause_a_resync(replacement: Callab
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
 
 
-def test_shard_move_to_unknown_member_is_ignored() -> None:
+def test_notice_that_a_shard_moved_to_an_unknown_member_is_ignored() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     unknown_shard = ShardId("own", Incarnation(NodeId(b"n" * 16), 1, 0), 1)
@@ -83,7 +85,7 @@ def test_shard_move_to_unknown_member_is_ignored() -> None:
     assert b.outcomes([*b.put("t", 3), *b.put("t", 3, delay_ms=50)]) == {"succeeded": 6}
 
 
-def test_resync_backs_off_while_primary_sends_invalid_data() -> None:
+def test_backup_resynchronizes_less_often_while_the_primary_sends_invalid_data() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     deliver = cluster.deliver

@@ -37,7 +37,7 @@ def sizes(entries: list[Entry]) -> list[int]:
     return [len(entry.jobs) for entry in entries if isinstance(entry, Put | Assigned)]
 
 
-def test_puts_in_one_loop_iteration_are_merged() -> None:
+def test_jobs_added_in_one_loop_iteration_share_one_log_entry() -> None:
     log = new_log()
     jobs = [job for _ in range(3) for job in put(log)]
     assert sizes(log.unsent_entries) == [3]
@@ -49,7 +49,7 @@ def test_puts_in_one_loop_iteration_are_merged() -> None:
     assert (replica.ready, replica.bytes, replica.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
 
 
-def test_sealed_entry_is_not_extended() -> None:
+def test_new_jobs_are_not_added_to_a_sealed_entry() -> None:
     for journaled in (False, True):
         log = new_log(journaled=journaled)
         put(log)
@@ -59,7 +59,7 @@ def test_sealed_entry_is_not_extended() -> None:
         assert log.last_index == 2
 
 
-def test_puts_with_different_metadata_are_not_merged() -> None:
+def test_jobs_with_different_metadata_get_separate_log_entries() -> None:
     log = new_log()
     put(log)
     put(log, header=Header("other"))
@@ -84,7 +84,7 @@ def test_entries_of_a_batch_are_not_merged() -> None:
     assert sizes(log.unsent_entries) == [1, 1, 1]
 
 
-def test_merging_stops_at_count_and_size_limits() -> None:
+def test_merged_entry_does_not_exceed_the_count_and_size_limits() -> None:
     log = new_log()
     put(log, count=MERGED_MAX_COUNT)
     put(log)
@@ -101,7 +101,7 @@ def test_entries_are_not_buffered_without_backups() -> None:
     assert log.last_index == 2
 
 
-def test_puts_are_merged_for_the_journal_without_backups() -> None:
+def test_entries_are_merged_for_the_journal_even_without_backups() -> None:
     log = new_log(replicated=False, journaled=True)
     put(log)
     put(log)

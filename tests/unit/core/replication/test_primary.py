@@ -77,7 +77,7 @@ def test_backup_starts_jobs_as_soon_as_it_has_them() -> None:
     assert a.answer == Accepted(jobs)
 
 
-def test_reports_from_one_loop_iteration_are_replicated_together() -> None:
+def test_job_reports_from_one_loop_iteration_are_replicated_together() -> None:
     """Otherwise a busy primary would send one frame, and receive one ack, for every report."""
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", "d", "e", slots=1)
     jobs = a.put("t", 4)
@@ -100,7 +100,7 @@ def test_backup_finishes_jobs_if_primary_dies_after_first_frame() -> None:
 
 
 @pytest.mark.parametrize("options", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
-def test_early_start_requires_that_only_the_workers_replica_is_missing(options: dict[str, Any]) -> None:
+def test_job_starts_early_only_if_just_the_workers_replica_is_missing(options: dict[str, Any]) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", **options)
     jobs = a.put("t")
     cluster.run(1)
@@ -109,7 +109,7 @@ def test_early_start_requires_that_only_the_workers_replica_is_missing(options: 
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_early_assignment_does_not_overtake_queued_jobs() -> None:
+def test_job_assigned_before_replication_does_not_overtake_queued_jobs() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("t", 4) + a.put("t", 6)  # more jobs than slots
     cluster.run(3)
@@ -118,7 +118,7 @@ def test_early_assignment_does_not_overtake_queued_jobs() -> None:
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
 
 
-def test_at_most_once_job_is_not_assigned_early() -> None:
+def test_at_most_once_job_is_not_assigned_before_it_is_replicated() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("once")
     cluster.run(2)
@@ -126,7 +126,7 @@ def test_at_most_once_job_is_not_assigned_early() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_early_assignment_respects_priority() -> None:
+def test_jobs_assigned_before_replication_start_in_priority_order() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", slots=1, specs=(TaskSpec("high", priority=5),))
     jobs = [cluster.new_id() for _ in range(2)]
     calls = [Enqueue(task, [(job, NO_PARAMS)]) for task, job in zip(("t", "high"), jobs, strict=True)]
@@ -147,7 +147,7 @@ def test_result_from_the_backup_is_returned_early_and_survives_failover() -> Non
     assert not cluster.repeated_jobs([job])
 
 
-def test_no_job_starts_while_the_only_backup_is_frozen() -> None:
+def test_no_job_starts_while_the_only_backup_is_suspended() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     b.stopped = True
@@ -214,7 +214,7 @@ def test_leaving_member_does_not_replace_a_slow_backup() -> None:
     assert len(cluster.sent(StartReplica)) == offered
 
 
-def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
+def test_killing_a_backup_neither_stalls_nor_repeats_jobs() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     victim = backup_of(cluster, a)
@@ -247,7 +247,7 @@ def test_dead_backup_is_replaced() -> None:
     assert second.outcomes(jobs) == {"succeeded": 40}
 
 
-def test_new_member_moves_no_replica_and_stalls_no_job() -> None:
+def test_adding_a_member_neither_moves_replicas_nor_stalls_jobs() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     before = backup_names(a)
@@ -278,7 +278,7 @@ def test_single_node_replicates_to_first_member_that_joins() -> None:
     assert b.outcomes(jobs) == {"succeeded": 30}
 
 
-def test_zero_backups_accepts_jobs_immediately() -> None:
+def test_jobs_are_accepted_immediately_when_no_backups_are_required() -> None:
     cluster = form_cluster("a", "b", "c", limits=Limits(backups=0))
     a = cluster.peers["a"]
     (job,) = a.put("t")
@@ -302,7 +302,7 @@ def test_task_can_override_the_number_of_backups() -> None:
     assert len(cluster.runs_of([job])) <= 1
 
 
-def test_two_backups_survive_the_death_of_any_two() -> None:
+def test_jobs_with_two_backups_survive_the_death_of_two_nodes() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300, limits=Limits(backups=2))
     a = cluster.peers["a"]
     assert len(backup_names(a)) == 2
@@ -373,7 +373,7 @@ def test_large_shard_is_replicated_in_chunks() -> None:
     assert backup_names(a) == ["b"]
 
 
-def test_lasting_under_replication_is_reported() -> None:
+def test_jobs_that_stay_under_replicated_are_reported() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None)
     a, b = cluster.peers.values()
     a.put("t", 7)
@@ -465,7 +465,7 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     assert isinstance(a.answer, Accepted)
 
 
-def test_job_limits_never_reject_existing_jobs() -> None:
+def test_queue_size_limits_never_reject_jobs_that_were_already_accepted() -> None:
     """Replicas, retries, scheduled runs and takeovers may exceed the limits."""
     cluster = form_cluster("a", "b", run_duration_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():
@@ -487,7 +487,7 @@ def test_job_limits_never_reject_existing_jobs() -> None:
     assert any(item.run.header.task == "tick" for item in cluster.started_runs)
 
 
-def test_backup_can_be_full_by_bytes() -> None:
+def test_jobs_are_refused_when_the_backup_reaches_its_byte_limit() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, limits=Limits(jobs_max_bytes=10_000))
     a, b = cluster.peers.values()
     b.put("t", 6, params=b"x" * 1_000)

@@ -59,7 +59,7 @@ def test_derived_ids_differ_for_different_inputs() -> None:
     assert len(set(ids)) == len(ids)
 
 
-def test_keyed_id_separates_task_name_from_key() -> None:
+def test_custom_ids_differ_when_task_name_and_key_are_split_differently() -> None:
     assert keyed_id("ab", "c") != keyed_id("a", "bc")
 
 
@@ -69,7 +69,7 @@ def test_deadline_adds_one_millisecond_for_clock_rounding() -> None:
     assert time_until(2000, 1000) == 0
 
 
-def test_earliest_ignores_none() -> None:
+def test_earliest_deadline_ignores_none_values() -> None:
     assert earliest(None, 7, 3, None) == 3
     assert earliest(None, None) is None
     assert earliest() is None

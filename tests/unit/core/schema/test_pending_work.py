@@ -47,7 +47,7 @@ def test_fast_path_behaves_like_the_full_path(names, disks, monkeypatch):
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
-def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
+def test_routine_jobs_and_heartbeats_do_not_run_the_failover_code(names, disks, monkeypatch):
     cluster = form_cluster(*names, disks=disks)
     first, last = cluster.peers["a"], cluster.peers[names[-1]]
     first.put("t")  # The first job sets the requested number of backups.
@@ -63,7 +63,7 @@ def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
 
 
 @pytest.mark.parametrize("item", ["acks", "assignments", "journal"])
-def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
+def test_consistency_check_detects_a_missing_dirty_flag(item, monkeypatch):
     cluster = form_cluster("a", "b", disks=True)
     monkeypatch.setattr(PendingWork, item, property(lambda self: False, lambda self, value: None))
 

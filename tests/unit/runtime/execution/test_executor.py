@@ -194,7 +194,7 @@ def test_backoff_is_capped_and_jittered() -> None:
         (Discard("never"), 1, Disposition.DEAD, Status.DISCARDED, 0),
     ],
 )
-def test_retry_snooze_and_discard_decide_the_disposition(
+def test_retry_snooze_and_discard_exceptions_decide_what_happens_to_the_job(
     signal: Exception, tries: int, disposition: Disposition, status: Status, delay_ms: int
 ) -> None:
     backoff = Backoff(first_ms=250, jitter=0)
@@ -205,7 +205,7 @@ def test_retry_snooze_and_discard_decide_the_disposition(
 
 
 @pytest.mark.parametrize("run_in", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
-def test_invalid_run_in_dead_letters_the_job(run_in: Any) -> None:
+def test_job_that_requests_an_invalid_delay_becomes_a_dead_letter(run_in: Any) -> None:
     finished = outcome_of(raising(Snooze(run_in=run_in)), retries=5)
     assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
     assert finished.outcome.failure is not None
@@ -213,7 +213,7 @@ def test_invalid_run_in_dead_letters_the_job(run_in: Any) -> None:
 
 
 @pytest.mark.parametrize(("run_in", "ms"), [(0.0001, 1), (0.1, 100), (1.1, 1100), (2, 2000), (0, 0), (2.0005, 2001)])
-def test_run_in_is_rounded_up_to_milliseconds(run_in: float, ms: int) -> None:
+def test_requested_delay_is_rounded_up_to_milliseconds(run_in: float, ms: int) -> None:
     assert delay_to_ms(run_in) == ms
 
 
@@ -248,7 +248,7 @@ def test_executor_survives_unusual_exceptions(error: BaseException) -> None:
     asyncio.run(scenario())
 
 
-def test_traceback_shows_only_task_frames_and_keeps_its_end() -> None:
+def test_traceback_shows_only_task_frames_and_is_truncated_at_the_start() -> None:
     def deep(levels: int) -> None:
         if levels == 0:
             raise ValueError("down here " + "x" * 2 * TRACEBACK_MAX_BYTES + " the end")
@@ -289,7 +289,7 @@ def test_job_with_oversized_result_still_succeeds() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x01", b"\x90"])
-def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
+def test_job_with_undecodable_arguments_becomes_a_dead_letter(data: bytes) -> None:
     async def scenario() -> None:
         async with Harness(task("echo", echo, retries=5)) as harness:
             finished = await harness.run("echo", data=data)
@@ -298,7 +298,7 @@ def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
     asyncio.run(scenario())
 
 
-def test_job_of_a_removed_task_is_dead_lettered() -> None:
+def test_job_of_a_removed_task_becomes_a_dead_letter() -> None:
     async def scenario() -> None:
         async with Harness(workers=1) as harness:
             finished = await harness.run("gone")
@@ -382,7 +382,7 @@ def test_executor_without_workers_has_no_capacity() -> None:
     asyncio.run(scenario())
 
 
-def test_wake_is_called_once_until_reports_are_taken() -> None:
+def test_executor_wakes_the_node_only_once_until_its_reports_are_collected() -> None:
     async def scenario() -> None:
         woken: list[None] = []
         executor = Executor(
@@ -405,7 +405,7 @@ def test_wake_is_called_once_until_reports_are_taken() -> None:
     asyncio.run(scenario())
 
 
-def test_start_is_reported_unless_job_succeeds_immediately() -> None:
+def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
     async def scenario() -> None:
         async def turn(params: dict[str, Any]) -> None:
             await asyncio.sleep(0)
@@ -445,7 +445,7 @@ def test_jobs_are_prefetched_only_while_they_are_short() -> None:
     asyncio.run(scenario())
 
 
-def test_burst_of_non_suspending_jobs_yields_to_the_loop() -> None:
+def test_executor_yields_to_the_event_loop_between_jobs_that_never_await() -> None:
     async def scenario() -> None:
         iterations = 0
         burst_over = False
@@ -510,7 +510,7 @@ def test_concurrent_jobs_have_separate_context_variables() -> None:
     asyncio.run(scenario())
 
 
-def test_current_works_in_subtasks_but_not_outside_jobs() -> None:
+def test_current_job_is_available_in_subtasks_but_not_outside_jobs() -> None:
     async def scenario() -> None:
         async def name_of_current() -> str:
             return current().job_id
@@ -530,7 +530,7 @@ def test_current_works_in_subtasks_but_not_outside_jobs() -> None:
         current()
 
 
-def test_job_is_named_only_while_it_occupies_the_loop() -> None:
+def test_executor_names_a_job_only_while_it_occupies_the_event_loop() -> None:
     async def scenario() -> None:
         seen: list[str | None] = []
         gate = asyncio.Event()
@@ -725,7 +725,7 @@ def test_asyncio_timeouts_and_task_groups_work_in_jobs() -> None:
 # --- waiting for other jobs ---------------------------------------------------------------------------------------
 
 
-def test_job_can_wait_for_another_with_one_slot() -> None:
+def test_job_can_wait_for_another_job_even_with_only_one_slot() -> None:
     async def scenario() -> None:
         async def parent(params: dict[str, Any]) -> Any:
             child = harness.submit("echo", x=1)
@@ -820,7 +820,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
 
 
 @pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
-def test_job_needs_a_slot_after_its_wait_times_out(phase: str) -> None:
+def test_job_must_regain_a_slot_after_its_wait_times_out(phase: str) -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         gave_up = asyncio.Event()
@@ -910,7 +910,7 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_waiting_outside_a_job_does_nothing() -> None:
+def test_waiting_outside_a_job_does_not_change_the_capacity() -> None:
     async def scenario() -> None:
         async with Harness() as harness, harness.executor.waiting():
             assert harness.executor.capacity() == 2
@@ -921,7 +921,7 @@ def test_waiting_outside_a_job_does_nothing() -> None:
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
-def test_clear_queue_drops_queued_jobs_but_not_running_ones() -> None:
+def test_clearing_the_queue_drops_queued_jobs_but_not_running_jobs() -> None:
     started: list[str] = []
 
     async def work() -> None:
@@ -944,7 +944,7 @@ def test_clear_queue_drops_queued_jobs_but_not_running_ones() -> None:
     assert started == ["first"]
 
 
-def test_close_cancels_running_jobs_and_starts_no_more() -> None:
+def test_closing_the_executor_cancels_running_jobs_and_starts_no_others() -> None:
     async def scenario() -> None:
         cleaned: list[str] = []
 
@@ -967,7 +967,7 @@ def test_close_cancels_running_jobs_and_starts_no_more() -> None:
 
 
 @pytest.mark.parametrize("ignores", [asyncio.CancelledError, BaseException])
-def test_close_force_closes_a_job_that_ignores_cancellation(
+def test_closing_the_executor_abandons_a_job_that_ignores_cancellation(
     ignores: type[BaseException], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(executor_module, "CANCEL_RETRY_S", 0.01)
@@ -998,7 +998,7 @@ def test_unclosed_executor_does_not_block_loop_shutdown() -> None:
     asyncio.run(scenario())
 
 
-def test_repeated_executors_leak_no_threads_or_descriptors() -> None:
+def test_creating_executors_repeatedly_leaks_no_threads_or_descriptors() -> None:
     async def scenario() -> None:
         function = Handler("thread", "thread", lambda params: None, 1000, 0, Backoff(), None)
         async with Harness(task("it", nothing), function) as harness:

@@ -114,7 +114,7 @@ def test_function_runs_in_pool_thread_with_job_context() -> None:
     asyncio.run(scenario())
 
 
-def test_returned_awaitable_runs_on_loop_in_same_context() -> None:
+def test_awaitable_returned_by_a_thread_runs_on_the_loop_with_its_context() -> None:
     """A plain decorator around a coroutine function returns such an awaitable."""
 
     async def inner(x: int) -> list[Any]:
@@ -280,7 +280,7 @@ def test_timed_out_thread_is_abandoned_and_replaced(
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
+def test_outcome_of_a_cancelled_thread_job_depends_on_how_it_ends(fails: bool) -> None:
     def polls(params: dict[str, Any]) -> str:
         context = current()
         while not context.cancelled:
@@ -302,7 +302,7 @@ def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
     asyncio.run(scenario())
 
 
-def test_thread_job_can_wait_for_another_with_one_slot() -> None:
+def test_thread_job_can_wait_for_another_job_with_only_one_slot() -> None:
     def child(params: dict[str, Any]) -> int:
         return 1
 
@@ -335,7 +335,7 @@ def test_thread_job_can_wait_for_another_with_one_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_close_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_the_executor_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads_module, "JOIN_MAX_S", 1000.0)
     started, gate = threading.Event(), threading.Event()
 
@@ -355,7 +355,7 @@ def test_close_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) 
         gate.set()
 
 
-def test_close_unblocks_a_thread_waiting_for_a_slot() -> None:
+def test_closing_the_executor_unblocks_a_thread_that_waits_for_a_slot() -> None:
     gate, waiting = threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
@@ -386,7 +386,7 @@ def test_close_unblocks_a_thread_waiting_for_a_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
+def test_thread_can_resume_without_the_event_loop_after_the_executor_closes() -> None:
     gate, waiting, finished = threading.Event(), threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:

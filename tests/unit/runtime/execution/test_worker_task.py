@@ -48,7 +48,7 @@ TRACES: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
 
 @pytest.mark.parametrize("waits", [False, True], ids=["ends at once", "waits"])
 @pytest.mark.parametrize("trace", TRACES)
-def test_state_attached_to_task_is_hidden_from_next_job(trace: str, waits: bool) -> None:
+def test_state_attached_to_the_asyncio_task_is_hidden_from_the_next_job(trace: str, waits: bool) -> None:
     leave, find = TRACES[trace]
     found: list[object] = []
 
@@ -98,7 +98,7 @@ def test_asyncio_task_name_identifies_the_job() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_that_attach_nothing_share_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_that_attach_no_state_share_one_asyncio_task(monkeypatch: pytest.MonkeyPatch) -> None:
     created: list[str] = []
 
     class Counted(WorkerTask):

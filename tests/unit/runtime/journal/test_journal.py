@@ -390,7 +390,7 @@ def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
         assert 20_000 < len(rebuilt(recorder.journal)) < 60_000
 
 
-def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
+def test_reused_journal_segment_does_not_keep_its_old_contents(tmp_path: Path) -> None:
     """A segment is reused if it held a replica that was incomplete when the process was killed."""
     primary = JournaledPrimary()
     persist = primary.apply(put(1, 20_000))
@@ -540,7 +540,7 @@ FORMS = [
 
 
 @pytest.mark.parametrize(("version", "table", "number", "over"), FORMS)
-def test_valid_rows_in_unknown_format_are_refused_unchanged(
+def test_journal_in_an_unknown_format_is_refused_and_left_unchanged(
     tmp_path: Path, version: int, table: str, number: str, over: str
 ) -> None:
     shutil.copy(OLD[min(version, VERSION - 1) - 1], tmp_path / DATABASE_FILE)
@@ -606,7 +606,7 @@ def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("gone", [True, False])
-def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool) -> None:
+def test_jobs_whose_header_is_lost_are_not_restored_under_another_task(tmp_path: Path, gone: bool) -> None:
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
         puts = [
@@ -629,7 +629,7 @@ def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool)
         assert all(item.params == item.task.encode() for item in infos)
 
 
-def test_empty_database_is_damaged_only_if_wal_has_data(tmp_path: Path) -> None:
+def test_empty_database_counts_as_damaged_only_if_the_wal_has_data(tmp_path: Path) -> None:
     (tmp_path / DATABASE_FILE).touch()
     with opened(tmp_path) as recorder:
         assert recorder.journal.damage == []
@@ -733,7 +733,9 @@ def damage_wal(folder: Path) -> None:
     wal.write_bytes(data[:middle] + bytes(4096) + data[middle + 4096 :])
 
 
-def test_lost_wal_page_without_a_reboot_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_wal_page_counts_as_damage_unless_the_host_rebooted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     simulate_boot(monkeypatch, tmp_path, "first")
     copy_as_if_killed(tmp_path, tmp_path / "left")
     damage_wal(tmp_path / "left")
@@ -798,7 +800,7 @@ def test_disk_error_on_opening_leaves_journal_intact(
 
 
 @pytest.mark.parametrize("query", ["PRAGMA journal_mode", "INSERT", "COMMIT"])
-def test_creation_on_full_disk_succeeds_at_next_start(
+def test_journal_is_created_at_the_next_start_if_the_disk_was_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
     with monkeypatch.context() as patch:
@@ -837,7 +839,7 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_opening_on_full_disk_uses_the_reserve(
+def test_journal_uses_its_reserved_space_to_open_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
     left, reserve = tmp_path / "left", tmp_path / "left" / "reserve"
@@ -1095,7 +1097,9 @@ def test_durability_level_sets_the_sync_pragmas(tmp_path: Path, level: str, sync
     assert pragmas == [synchronous, fullfsync]
 
 
-def test_queued_writes_share_a_commit_without_delay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_writes_are_committed_together_without_an_added_delay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     commits: list[int] = []  # the number of log rows in each commit
     is_writing, may_write = threading.Semaphore(0), threading.Semaphore(0)
     commit, firsts = Journal._commit, count(100, 100)

@@ -54,7 +54,7 @@ def block_until_noticed(lines: LogRecorder) -> None:
 
 
 @pytest.mark.parametrize(("running", "expected_text"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
-def test_blocked_loop_is_logged_with_job_and_on_resume(
+def test_log_names_the_job_that_blocks_the_loop_and_reports_the_recovery(
     lines: LogRecorder, running: str | None, expected_text: str
 ) -> None:
     async def scenario() -> None:
@@ -192,7 +192,7 @@ def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
     asyncio.run(scenario())
 
 
-def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
+def test_heartbeats_contain_the_node_state_and_consecutive_numbers() -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
             thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=False)
@@ -206,7 +206,7 @@ def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
     asyncio.run(scenario())
 
 
-def test_nothing_is_published_before_first_snapshot() -> None:
+def test_no_heartbeat_is_published_before_the_node_state_is_set() -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
             await asyncio.sleep(0.2)
@@ -217,7 +217,7 @@ def test_nothing_is_published_before_first_snapshot() -> None:
     asyncio.run(scenario())
 
 
-def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
+def test_urgent_state_changes_are_published_promptly_but_rate_limited() -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
 
@@ -263,7 +263,7 @@ def test_heartbeats_stop_while_loop_is_stuck(lines: LogRecorder) -> None:
     asyncio.run(scenario())
 
 
-def test_mark_timer_calls_on_mark() -> None:
+def test_heartbeat_thread_calls_its_timer_callback() -> None:
     async def scenario() -> None:
         on_mark = asyncio.Event()
         with publishing(on_mark=on_mark.set):
@@ -273,7 +273,7 @@ def test_mark_timer_calls_on_mark() -> None:
     asyncio.run(scenario())
 
 
-def test_unencodable_snapshot_does_not_end_the_thread(lines: LogRecorder) -> None:
+def test_unencodable_node_state_does_not_end_the_thread(lines: LogRecorder) -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
             thread.set_snapshot(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, is_urgent=True)
@@ -284,7 +284,7 @@ def test_unencodable_snapshot_does_not_end_the_thread(lines: LogRecorder) -> Non
     asyncio.run(scenario())
 
 
-def test_repeated_publishing_threads_leak_no_descriptors() -> None:
+def test_starting_heartbeat_threads_repeatedly_leaks_no_descriptors() -> None:
     async def scenario() -> None:
         context = new_context()
         before = 0

@@ -73,7 +73,7 @@ def send_and_check(tracker: Inflow, pair: Pair, count: int, *, read: bool = Fals
     return cut
 
 
-def test_unfinished_message_closes_connection(pair: Pair) -> None:
+def test_connection_is_closed_if_its_message_never_ends(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 2) == []
@@ -83,21 +83,21 @@ def test_unfinished_message_closes_connection(pair: Pair) -> None:
     assert not tracker.has_suspicious
 
 
-def test_complete_messages_have_no_total_limit(pair: Pair) -> None:
+def test_peer_may_send_any_amount_of_data_in_complete_messages(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 30, read=True) == []
     assert not pair.is_closed
 
 
-def test_data_waiting_for_busy_loop_has_higher_limit(pair: Pair) -> None:
+def test_byte_limit_is_higher_while_the_event_loop_is_busy(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 12, emptied=False) == []
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_unfinished_message_is_detected_while_socket_never_drains(pair: Pair) -> None:
+def test_unfinished_message_is_detected_even_if_the_socket_is_never_empty(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 2, emptied=False) == []
@@ -106,7 +106,9 @@ def test_unfinished_message_is_detected_while_socket_never_drains(pair: Pair) ->
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_total_limit_closes_connection_below_individual_limit(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+def test_limit_for_all_connections_can_close_a_connection_below_its_own_limit(
+    monkeypatch: pytest.MonkeyPatch, pair: Pair
+) -> None:
     monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 6_000)
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
@@ -114,7 +116,7 @@ def test_total_limit_closes_connection_below_individual_limit(monkeypatch: pytes
     assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
-def test_marked_connection_is_closed_by_next_check(pair: Pair) -> None:
+def test_connection_marked_for_disconnection_is_closed_at_the_next_check(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     tracker.mark_for_disconnect(pair.near.fileno())
@@ -122,14 +124,14 @@ def test_marked_connection_is_closed_by_next_check(pair: Pair) -> None:
     assert tracker.enforce_limits(pair.port) == []
 
 
-def test_subscriber_is_closed_at_total_byte_limit(pair: Pair) -> None:
+def test_subscriber_is_disconnected_when_it_exceeds_the_total_byte_limit(pair: Pair) -> None:
     tracker = Inflow(max_bytes=6_000)
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 1) == []
     assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
-def test_descriptor_reused_for_another_file_is_left_alone(pair: Pair) -> None:
+def test_descriptor_reused_for_another_file_is_not_closed(pair: Pair) -> None:
     tracker = Inflow(max_bytes=1)
     other, same_port_tracker = Pair(), Inflow(max_bytes=1)
     end, beginning = os.pipe()

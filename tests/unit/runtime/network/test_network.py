@@ -123,7 +123,7 @@ def free_port() -> int:
     raise AssertionError("no two adjacent ports are free")
 
 
-def test_shared_port_passes_to_another_local_node() -> None:
+def test_another_local_node_takes_the_shared_port_when_its_holder_stops() -> None:
     async def main() -> None:
         known = f"tcp://127.0.0.1:{free_port()}"
         async with open_network(9) as outsider, AsyncExitStack() as first:
@@ -142,7 +142,7 @@ def test_shared_port_passes_to_another_local_node() -> None:
     asyncio.run(main())
 
 
-def test_port_is_not_shared_if_foreign_or_advertised() -> None:
+def test_port_is_not_shared_if_advertised_or_held_by_another_program() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as occupied, pytest.raises(BindFailed):
             async with open_network(1, bind=f"tcp://127.0.0.1:{occupied.getsockname()[1]}"):

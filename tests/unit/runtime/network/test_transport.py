@@ -211,7 +211,7 @@ def test_number_of_temporary_connections_is_limited() -> None:
     run(main)
 
 
-def test_reply_reaches_client_and_unknown_receiver_is_counted() -> None:
+def test_reply_reaches_a_client_and_frames_for_unknown_receivers_are_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, client = keep(Endpoint(1)), keep(RawSocket(zmq.DEALER))
         client.socket.connect(one.inbox)
@@ -449,7 +449,7 @@ def test_heartbeats_of_several_members_are_received() -> None:
         ([wire.encode(Frame(incarnation(2), None, [HEARTBEAT]), TAG), b"more"], "extra parts"),
     ],
 )
-def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[bytes], reason: str) -> None:
+def test_other_messages_on_the_heartbeat_socket_are_counted_and_dropped(parts: list[bytes], reason: str) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Endpoint(1)), keep(RawSocket(zmq.PUB))
         raw.socket.bind(ANY_PORT)
@@ -530,7 +530,7 @@ def test_only_latest_queued_heartbeat_per_member_is_delivered() -> None:
     run(main)
 
 
-def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_are_delivered_both_during_and_after_the_batching_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 0.01)
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
@@ -545,7 +545,7 @@ def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.M
     run(main)
 
 
-def test_disconnecting_one_incarnation_keeps_other_at_same_endpoint() -> None:
+def test_disconnecting_one_incarnation_keeps_another_at_the_same_endpoint_connected() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
         again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)

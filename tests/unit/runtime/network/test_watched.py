@@ -46,7 +46,7 @@ def send_to_unknown_peer(watched):
 
 
 @pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_unknown_peer])
-def test_message_is_read_after_a_call_consumes_the_wake_up(call):
+def test_message_is_read_even_if_a_socket_call_consumed_its_notification(call):
     async def scenario():
         received = []
         with connected(received.append) as (watched, sender):
