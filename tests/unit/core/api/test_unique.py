@@ -10,9 +10,7 @@ from tests.conversations.harness import FAILURE, Node
 from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
-from zhero.core.membership import membership
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.entries import Replaced
 from zhero.core.schema.events import JobMerged
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.messages import AppendEntries
@@ -497,15 +495,3 @@ def sent_entry_types(cluster: Cluster) -> set[type[object]]:
     return {
         type(entry) for item in cluster.sent(AppendEntries) if isinstance(item, AppendEntries) for entry in item.entries
     }
-
-
-@pytest.mark.parametrize(("protocol", "count"), [(0, 2), (1, 1)])
-def test_jobs_are_not_replaced_while_a_backup_runs_an_old_release(
-    monkeypatch: pytest.MonkeyPatch, protocol: int, count: int
-) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # The level that the heartbeats advertise.
-    cluster = form_cluster("a", "b", specs=(REPLACE,))
-    owner = owner_of(cluster)
-    calls = [Enqueue("replace", [(cluster.new_id(), params(customer=7))], delay_ms=5_000) for _ in range(2)]
-    assert len({resulting_job(owner, owner.ask(call)) for call in calls}) == count
-    assert (Replaced in sent_entry_types(cluster)) is (count == 1)

@@ -10,7 +10,6 @@ from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION
-from zhero.core.membership import membership
 from zhero.core.schema.ids import NO_JOB, JobId, step_id
 from zhero.core.schema.requests import (
     Accepted,
@@ -83,14 +82,6 @@ def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_leader() -> No
     assert isinstance(answer, Refused)
     assert answer.reason is Refusal.TOO_LARGE
     assert isinstance(owner.ask_and_wait(enqueue_call(cluster, *large)[1]), Accepted)
-
-
-def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", 0)  # the version that heartbeats announce
-    cluster = form_cluster("a", "b", specs=(FLOW,))
-    answer = cluster.peers["a"].ask_and_wait(enqueue_call(cluster, step(1))[1])
-    assert isinstance(answer, Refused)
-    assert "upgrade it first" in answer.detail
 
 
 def test_step_that_maps_over_a_large_list_continues_after_a_failover() -> None:

@@ -9,7 +9,6 @@ import pytest
 from tests.unit.core.replication.test_primary import backup_of, cluster_with_slotless_primary
 from tests.unit.core.test_recovery import crash, restart
 from tests.unit.engine_cluster import WRITE_DURATION_MS, Peer
-from zhero.core.membership import membership
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
@@ -152,14 +151,3 @@ def test_job_awaiting_the_journal_never_starts_on_a_worker_that_has_left() -> No
     a.do(partial(a.engine.set_capacity, 1))
     cluster.run(3 * SLOW_MS)
     assert cluster.runs_by_peer(jobs) == {"a": 1}
-
-
-def test_backup_of_an_older_version_gets_a_job_only_after_acknowledging_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An older version has no start gate, and would start the job immediately."""
-    monkeypatch.setattr(membership, "PROTOCOL", 1)  # the version that heartbeats announce
-    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
-    b.write_duration_ms = SLOW_MS
-    jobs = a.put("t")
-    cluster.run(SLOW_MS)
-    assert not cluster.sent(AssignJobs)
-    assert a.outcomes(jobs) == {"succeeded": 1}

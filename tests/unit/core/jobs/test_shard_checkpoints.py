@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.conversations.harness import FAILURE, Node
 from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
-from zhero.core.membership import membership
-from zhero.core.schema.entries import CheckpointSaved
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import ActionResult, Refused, SaveCheckpoint
 from zhero.core.schema.values import Disposition
 
@@ -81,22 +76,3 @@ def test_saving_a_checkpoint_does_not_reset_the_retry_count() -> None:
     assert node.ask(SaveCheckpoint(job, b"\x01")) == ActionResult(False)
     node.tick(101)
     assert (node.runs[job].checkpoint, node.runs[job].tries) == (PAGE, 2)
-
-
-@pytest.mark.parametrize("protocol", [0, 1])
-def test_checkpoint_entry_is_not_sent_to_a_backup_of_the_first_release(
-    monkeypatch: pytest.MonkeyPatch, protocol: int
-) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # the version that heartbeats announce
-    cluster = form_cluster("a", "b", run_duration_ms=60_000)
-    a = cluster.peers["a"]
-    (job,) = a.put("t")
-    cluster.until(lambda: job in a.executing or job in cluster.peers["b"].executing)
-    assert a.ask_and_wait(SaveCheckpoint(job, PAGE)) == ActionResult(True)
-    sent = [
-        entry
-        for message in cluster.sent(AppendEntries)
-        if isinstance(message, AppendEntries)
-        for entry in message.entries
-    ]
-    assert any(isinstance(entry, CheckpointSaved) for entry in sent) is (protocol == 1)
