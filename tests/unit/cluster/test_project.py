@@ -139,9 +139,8 @@ def test_service_started_in_the_root_directory_is_identified_by_its_main_file(tm
     shop, blog = program(tmp_path / "shop"), program(tmp_path / "blog")
     assert cluster_of_program(shop) == (cluster_name("shop", shop.parent), False)
     assert cluster_of_program(blog) == (cluster_name("blog", blog.parent), False)
-    assert cluster_of_program(shop) == cluster_of_program(
-        shop, cwd=shop.parent
-    )  # as when started from a shell in that directory
+    # As when started from a shell in that directory.
+    assert cluster_of_program(shop) == cluster_of_program(shop, cwd=shop.parent)
 
 
 def test_service_started_in_the_root_directory_finds_the_project_above_its_script(tmp_path: Path) -> None:

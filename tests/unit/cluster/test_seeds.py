@@ -167,9 +167,8 @@ def test_seed_keeps_its_last_known_addresses_while_dns_lookups_fail(
         assert await named.refresh(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
 
     asyncio.run(main())
-    assert [item.levelname for item in caplog.records].count(
-        "WARNING"
-    ) == 1  # when it stopped resolving, not at the start
+    # When it stopped resolving, not at the start.
+    assert [item.levelname for item in caplog.records].count("WARNING") == 1
 
 
 def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:

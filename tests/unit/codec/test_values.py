@@ -66,9 +66,8 @@ SUPPORTED_VALUES: list[Any] = [
 def test_supported_value_round_trips_exactly(value: Any) -> None:
     decoded = decode(encode(value, "params"))
     assert type(decoded) is type(value)
-    assert repr(decoded) == repr(
-        value
-    )  # Distinguishes tuples from lists, 1 from True, -0.0 from 0.0, and NaN payloads.
+    # Distinguishes tuples from lists, 1 from True, -0.0 from 0.0, and NaN payloads.
+    assert repr(decoded) == repr(value)
 
 
 @needs_zones

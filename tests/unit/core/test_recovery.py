@@ -195,9 +195,8 @@ def test_single_node_leaves_its_jobs_in_the_journal() -> None:
     node = cluster.peers["a"]
     jobs = node.put("t", 20)
     cluster.run(50)
-    assert node.ask_and_wait(Leave(30_000), 1_000) == LeaveResult(
-        0
-    )  # Running jobs have finished, and the rest stay in the journal.
+    # Running jobs have finished, and the rest stay in the journal.
+    assert node.ask_and_wait(Leave(30_000), 1_000) == LeaveResult(0)
     cluster.run(20)
     started = {item.run.job for item in cluster.runs_of(jobs)}
     assert len(started) == 4

@@ -336,9 +336,8 @@ def test_repeated_client_request_is_answered_once() -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     for job in (first, first, second):
-        node.send_from_client(
-            "cli", ClientRequest(7, AwaitResult(job))
-        )  # A ref identifies one request, so the last one wins.
+        # A ref identifies one request, so the last one wins.
+        node.send_from_client("cli", ClientRequest(7, AwaitResult(job)))
     node.finished(first)
     assert node.messages == []
     node.finished(second)

@@ -124,9 +124,8 @@ def test_new_leader_answers_calls_that_were_made_during_the_failover() -> None:
     cluster.run(6_000)
     started_runs = cluster.runs_of(jobs)
     assert len(started_runs) == 6
-    assert all(
-        4_000 < item.at_ms - put_at_ms < 4_600 for item in started_runs
-    )  # The time spent waiting counts towards the delay.
+    # The time spent waiting counts towards the delay.
+    assert all(4_000 < item.at_ms - put_at_ms < 4_600 for item in started_runs)
 
 
 def test_enqueuing_a_delayed_job_times_out_if_the_leader_is_stalled() -> None:
@@ -143,9 +142,8 @@ def test_enqueue_call_times_out_if_a_stalled_leader_may_have_the_job() -> None:
     cluster, a, b, c = three_members(run_duration_ms=60_000, limits=Limits(jobs_max=4, accept_timeout_ms=20_000))
     b.put("t", 4, delay_ms=0)
     (job,) = c.put("t", delay_ms=15_000)
-    a.blocked_since_ms = (
-        cluster.now_ms
-    )  # The owner blocks before the call arrives, and accepts the job when it wakes up.
+    # The owner blocks before the call arrives, and accepts the job when it wakes up.
+    a.blocked_since_ms = cluster.now_ms
     cluster.until(lambda: b.is_owner, 9_000)
     cluster.until(lambda: c.answer is not None)
     assert c.answer == Refused(Refusal.NOT_ACCEPTED, f"{job:032x}")

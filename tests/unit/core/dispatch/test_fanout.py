@@ -234,9 +234,8 @@ def test_waiting_child_job_is_skipped_when_its_member_removes_the_task() -> None
     (run,) = ann.runs
     assert run.job == child_job_id(first, ann.incarnation.node)
     assert list(ann.engine.shards.own.shard.broadcasts[second].finished) == [bob.incarnation]
-    assert (
-        bob.incarnation not in ann.engine.shards.own.shard.broadcasts[first].finished
-    )  # this child was already assigned
+    # This child was already assigned.
+    assert bob.incarnation not in ann.engine.shards.own.shard.broadcasts[first].finished
 
 
 def test_child_job_awaiting_a_retry_is_lost_when_its_task_is_removed() -> None:

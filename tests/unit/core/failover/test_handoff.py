@@ -833,9 +833,8 @@ def test_each_job_gets_one_primary_after_two_nodes_import_the_same_shard(
     split_ms: int, successor_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
-    monkeypatch.setattr(
-        Draining, "_caught_up_backup", lambda self, log: None
-    )  # choose the successor as an earlier release does
+    # Choose the successor as an earlier release does.
+    monkeypatch.setattr(Draining, "_caught_up_backup", lambda self, log: None)
     cluster = _cluster_with_separate_successor_and_backup(successor_is_lower=successor_is_lower)
     a, c, b = cluster.peers.values()
     busy = a.put("t", 8)

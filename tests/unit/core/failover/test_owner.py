@@ -221,9 +221,8 @@ def test_late_announcement_from_a_former_leader_is_ignored() -> None:
     ownership.handle_announcement(successor.incarnation, OwnerAnnouncement(into), 1)
     moved[before] = into
     ownership.handle_shard_moved(before, into, 2)
-    ownership.handle_announcement(
-        source.incarnation, OwnerAnnouncement(before), 3
-    )  # this shard would otherwise win the comparison
+    # This shard would otherwise win the comparison.
+    ownership.handle_announcement(source.incarnation, OwnerAnnouncement(before), 3)
     assert ownership.owner == successor.incarnation
 
 

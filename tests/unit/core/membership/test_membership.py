@@ -747,10 +747,11 @@ def test_node_does_not_suspect_a_member_it_has_recently_seen() -> None:
     assert not c.events_of(PeerSuspected)
     cluster.run(10)
     assert c.engine.members(c.clock_ms)[1].state is MemberState.ALIVE
+    # B was notified, and refuted it.
     assert {to for to, refutation in _refutations(b) if refutation.refute_count == 2} >= {
         a.incarnation,
         c.incarnation,
-    }  # b was notified, and refuted it
+    }
 
 
 def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> None:

@@ -428,9 +428,8 @@ def test_jobs_in_every_state_survive_failover() -> None:
 
 
 def test_nearly_full_backup_is_replaced() -> None:
-    cluster = form_cluster(
-        "a", "b", "c", "d", run_duration_ms=None, limits=Limits(jobs_max=100)
-    )  # enough members for every replica
+    # Enough members for every replica.
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=None, limits=Limits(jobs_max=100))
     a = cluster.peers["a"]
     a.put("t", 10)
     cluster.run(1_000)
