@@ -130,7 +130,7 @@ named = [result, task.get_result(result.id), asyncio.run(task.aget_result(result
 assert all(found.task.func is task.func for found in named)
 for found in (*named, unnamed):
     assert (found.status, [error.exception_class for error in found.errors]) == ("FAILED", [zhero.JobLost])
-with pytest.raises(InvalidTask, match="lost job"):
+with pytest.raises(InvalidTask, match="job was lost with its node"):
     unnamed.task.enqueue()
 """
     assert stop_during(project, name, "17", checks) == ["start"]
