@@ -12,11 +12,11 @@ from .payloads import NO_PARAMS
 class LimitSpec:
     """A cluster-wide concurrency limit or rate limit. All jobs with a limit of the same name share it.
 
-    Do not rename the fields: they are part of the task table hash that members exchange.
+    Do not rename the fields: members compare their task definitions by a hash that includes the field names.
 
     Attributes:
-        name: The name of the limit. A limit private to one task has brackets in its name, so that it cannot collide
-            with a shared limit.
+        name: The name of the limit. If the limit applies to only one task, its name contains brackets and so cannot
+            collide with the name of a shared limit.
         running: The maximum number of jobs that run at once; 0 means unlimited.
         by: The name of a task parameter. Each value of that parameter has its own limit. If empty, all jobs share one
             limit.
@@ -49,17 +49,17 @@ DuplicatePolicy = Literal["keep", "replace", "again", "raise"]
 class UniqueRule:
     """A task's deduplication rule: which jobs are duplicates, and what happens to them.
 
-    Do not rename the class or its fields: they are part of the task table hash that members exchange.
+    Do not rename the class or its fields: members compare their task definitions by a hash that includes these names.
 
     Attributes:
         by: The names of the parameters to compare. If empty, all parameters are compared.
         then: The action for a duplicate. "keep" returns the existing job. "replace" gives a waiting job the new
             arguments. "again" acts like "replace", but if the existing job is running, it enqueues a second job to run
             afterwards. "raise" refuses the new job.
-        per_ms: How long a job rejects duplicates, counted from when it was enqueued, even if it has succeeded; 0 means
-            until the job finishes.
-        max_wait_ms: The longest time for which replacements may postpone a job, counted from when it was enqueued; 0
-            means no limit.
+        per_ms: The period during which duplicates of a job are rejected, even if the job has succeeded. The period
+            starts when the job is enqueued. With 0, duplicates are rejected until the job finishes.
+        max_wait_ms: The longest total time for which duplicates can postpone a job by replacing it, counted from the
+            first enqueue call; 0 means no limit.
         defaults: The encoded default values of the compared parameters that a caller may omit.
     """
 
@@ -86,14 +86,15 @@ class UniqueKey:
 
 
 class RateLimiterState(NamedTuple):
-    """The time until which no further job may start under a limit.
+    """The state of a limit that currently prevents jobs from starting.
 
-    Either the allowance of the rate limit is used up until then, or a job has snoozed all jobs of the limit.
+    There are two possible causes. Either the rate limit has been reached, or a job has used a snooze to delay all jobs
+    that share the limit.
 
     Attributes:
         name: The name of the limit.
         value: The value of the limit's `by` argument.
-        until_ms: A timestamp on the primary's clock.
+        until_ms: The time at which jobs can start again, on the primary's clock.
     """
 
     name: str

@@ -1,9 +1,9 @@
 """Task definitions, which identify the version of a task's code and decide which members can run a job.
 
-Each member advertises a definition for each of its tasks. A job records the definition in the process that enqueued it.
-The primary compares these two definitions when it assigns the job (`MemberList.match`). A definition is sent and stored
-as one string, because it is part of every job header and is hashed on every assignment. The string is parsed only when
-the members change.
+Each member advertises a definition for each of its tasks. Each job stores the definition that the task had in the
+enqueuing process. The primary compares these two definitions when it assigns the job (`MemberList.match`). A definition
+is sent and stored as one string, because it is part of every job header and is hashed on every assignment. The string
+is parsed only when the members change.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _ANY = "**"
 class Definition(NamedTuple):
     """A description of one version of a task's code.
 
-    The default value of a field means "unknown". An unknown field never prevents a member from running a job.
+    A field that has its default value is unknown. An unknown field never prevents a member from running a job.
 
     Attributes:
         function: The module and qualified name, as the defining process imported them.
@@ -51,9 +51,10 @@ class Definition(NamedTuple):
         return text if len(text) <= DEFINITION_MAX_LENGTH else "\0".join(fields)
 
     def is_same_program(self, other: Definition) -> bool:
-        """Return whether two definitions may describe the same task, and not two unrelated tasks with one name.
+        """Return whether two definitions seem to be versions of one task, and not unrelated tasks that share a name.
 
-        This is the case if their code hashes or their file names are equal or unknown.
+        If both code hashes are known, the hashes must be equal, or the file names must be equal or unknown. Otherwise
+        the function names are compared, if both are known.
         """
         if self.digest and other.digest:
             return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
@@ -106,6 +107,6 @@ def _without_package(function: str) -> tuple[str, str]:
 
 
 def _as_key(name: str) -> bytes:
-    """Return the name as MessagePack writes it, with the length byte that precedes a short string."""
+    """Return `name` encoded as a MessagePack string, including the length prefix of a short string."""
     encoded = name.encode(errors="replace")
     return bytes([0xA0 + len(encoded)]) + encoded if len(encoded) < 32 else encoded

@@ -1,4 +1,4 @@
-"""Effects, which are the actions that the engine asks the runtime to perform, and the outbox that collects them.
+"""The actions that the engine asks the runtime to perform (*effects*), and the outbox that collects them.
 
 All components append to one shared `Outbox`. The engine empties the outbox after it has handled each message, call or
 timer, and returns the effects. So the runtime cannot forget to flush.
@@ -29,7 +29,10 @@ class Send:
 
 @dataclass(slots=True)
 class SendToEndpoint:
-    """Send a frame to an address whose member is not known yet, to join that cluster. The frame may be lost."""
+    """An effect: send a frame to a network address in order to join the cluster there.
+
+    The identity of the member at that address is not known yet. The frame may be lost.
+    """
 
     endpoint: str
     frame: Frame
@@ -37,14 +40,20 @@ class SendToEndpoint:
 
 @dataclass(slots=True)
 class Connect:
-    """Connect to a member and subscribe to its heartbeats. The engine repeats this if the member's addresses change."""
+    """An effect: connect to a member and subscribe to its heartbeats.
+
+    The engine emits this effect again if the member's addresses change.
+    """
 
     member: MemberInfo
 
 
 @dataclass(slots=True)
 class Disconnect:
-    """Close the connection to a member, after a short time in which queued frames can still be sent."""
+    """An effect: close the connection to a member.
+
+    The runtime first waits briefly so that queued frames can be sent.
+    """
 
     incarnation: Incarnation
 
@@ -81,7 +90,7 @@ class Stop:
 
 @dataclass(slots=True)
 class Reply:
-    """Deliver the engine's answer to a call that was made in the node's own process."""
+    """An effect: deliver the engine's answer to a caller in this node's own process."""
 
     ref: int
     answer: Answer
@@ -109,14 +118,17 @@ Effect = Send | SendToEndpoint | Connect | Disconnect | Probe | Start | Stop | R
 
 
 class PeerCaller(NamedTuple):
-    """The sender of a call that another member has forwarded to this node: that member and its request id (`ref`)."""
+    """The origin of a call that another member has forwarded to this node.
+
+    It consists of the forwarding member and the request id (`ref`).
+    """
 
     incarnation: Incarnation
     ref: int
 
 
 Caller = int | tuple[Incarnation, int] | PeerCaller
-"""The sender of a call, to which the answer is addressed.
+"""The address of a caller. The engine sends the answer to this address.
 
 It is a request id for a call from the node's own process, an `(incarnation, request id)` pair for a call from a client,
 and a `PeerCaller` for a call from another member.
@@ -158,7 +170,7 @@ class Outbox:
             self.reliable[to] = [(message, estimated_bytes)]
 
     def start(self, runs: list[Run]) -> None:
-        """Ask the executor to start these runs, in this order."""
+        """Ask the executor to start these jobs in the given order."""
         self._starts += runs
 
     def stop(self, job: JobId, *, requeue: bool = False) -> None:

@@ -59,7 +59,7 @@ def _digest(kind: bytes, *parts: bytes) -> JobId:
 
 
 def occurrence_id(task: str, number: int) -> JobId:
-    """Return the job id for the scheduled run of `task` that has this `number`. Every node computes the same id."""
+    """Return the job id for run number `number` of the periodic task `task`. Every node computes the same id."""
     return _digest(b"round", task.encode(), number.to_bytes(8))
 
 
@@ -74,10 +74,13 @@ def keyed_id(task: str, key: str) -> JobId:
 
 
 def child_job_id(parent: JobId, node: NodeId) -> JobId:
-    """Return the id of the child job that `node` runs for the broadcast job `parent`."""
+    """Return the id of the job that runs on `node` as part of the broadcast job `parent`."""
     return _digest(b"part", parent.to_bytes(16), node)
 
 
 def step_id(flow: JobId, number: int, element: int = -1) -> JobId:
-    """Return the job id of a workflow step, or of one `element` of a step that maps over a list."""
+    """Return the job id of step `number` in the workflow `flow`.
+
+    If the step runs one job for each item of a list, `element` is the index of the item.
+    """
     return _digest(b"step", flow.to_bytes(16), number.to_bytes(4), (element + 1).to_bytes(4))

@@ -1,7 +1,7 @@
 """Values that identify and describe cluster members and their shards.
 
-A member is a process that has joined the cluster. A shard is the set of jobs for which one member, its primary, makes
-all decisions.
+A member is a process that has joined the cluster. A shard is a set of jobs that one member manages. That member is the
+shard's primary.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ The codec rejects any other value, because members keep shard ids in memory for 
 
 
 class Incarnation(NamedTuple):
-    """One period of a node's membership in the cluster. Members always address each other by incarnation.
+    """The identity of a node during one continuous period of membership in the cluster.
+
+    Members use incarnations to address each other.
 
     A node gets a new incarnation when it restarts, and when it rejoins after its peers declared it dead.
 
     Attributes:
         node: The id of the node.
         boot: When the process started, in ms since the epoch. Increases with every restart.
-        rejoin_count: How often this process has rejoined.
+        rejoin_count: How many times this process has rejoined.
     """
 
     node: NodeId
@@ -59,7 +61,10 @@ class MemberInfo:
 
 
 class MemberState(Enum):
-    """The state of a member according to the failure detector. DEAD and LEFT are final for an incarnation."""
+    """The state of a member according to the failure detector.
+
+    DEAD and LEFT are final states. The node can return only with a new incarnation.
+    """
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -86,11 +91,13 @@ class MemberUpdate:
     """A gossip statement about the state of one member, which may be the sender itself.
 
     Attributes:
-        refute_count: How often the member has refuted the suspicion that it is dead. Only the member itself may
-            increase the count. An update with a higher count overrides the state SUSPECT, but never DEAD.
-        join_number: The member's position in the order of joining, from 1 (the oldest); 0 if it has not joined yet.
-        is_confirmed: For a dead member: whether its process is known to have ended while it was reachable. If so, the
-            member cannot have run jobs without its peers' knowledge.
+        refute_count: How many times the member has proved that it is alive after being suspected. Only the member
+            itself is allowed to increase this count. An update with a higher count overrides the state SUSPECT, but
+            never DEAD.
+        join_number: The member's position in the order in which the members joined. The oldest member has 1, and a node
+            that has not joined yet has 0.
+        is_confirmed: Whether the process of a dead member is known to have exited, as opposed to being unreachable. If
+            so, the member cannot have run jobs that its peers do not know about.
     """
 
     member: MemberInfo
@@ -101,7 +108,7 @@ class MemberUpdate:
 
 
 class ShardId(NamedTuple):
-    """The identity of a shard under one particular primary.
+    """The id of a shard, which includes the shard's current primary.
 
     The id changes with the primary, so it also serves as a fencing token for the whole shard.
 

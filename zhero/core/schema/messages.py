@@ -1,4 +1,4 @@
-"""Messages that members exchange about jobs, and the frame that carries all messages between processes.
+"""Messages about jobs that members exchange, and `Frame`, which carries all messages between processes.
 
 A frame has two channels. `Frame.messages` is unreliable: it carries gossip, which is repeated anyway, and messages to
 clients. `Frame.reliable` delivers each message once and in order (see `membership/link.py`): it carries the messages
@@ -64,7 +64,7 @@ class AppendEntries:
 
 
 NO_REPLICA = -1
-"""The value of `ReplicaAck.last_index` with which a member reports that it has no replica of the shard."""
+"""The special value of `ReplicaAck.last_index` that means "I have no replica of this shard"."""
 
 
 @dataclass(slots=True)
@@ -84,7 +84,9 @@ class ReplicaAck:
 
 @dataclass(slots=True)
 class BackupList:
-    """The members that have an in-sync replica of a shard. If the primary dies, these members elect its successor.
+    """A message that lists the backups whose replica of a shard is in sync.
+
+    If the primary dies, these backups elect the new primary.
 
     Attributes:
         is_spare: Whether the receiver may shut down without waiting for a replacement backup. This is the case if there
@@ -105,7 +107,7 @@ class DropReplica:
 
 @dataclass(slots=True)
 class ReplicaPosition:
-    """How far the sender's replica of a shard reaches in the log.
+    """A message that reports how many log entries the sender's replica of a shard has.
 
     After the primary has died, the backups compare these positions to choose which backup takes over.
 
@@ -170,7 +172,7 @@ class AssignJobs:
 
 @dataclass(slots=True)
 class RunsStarted:
-    """A worker's notice that jobs have started or made progress. It is used only for display.
+    """A message from a worker: these jobs have started or made progress. The information is only shown to users.
 
     Attributes:
         progress: The progress of each job; empty if the message reports none.
@@ -188,8 +190,8 @@ class RunsFinished:
     The worker keeps the results until it receives `ReportsAcked`.
 
     Attributes:
-        window: How many jobs the primary may have assigned to the worker at one time; None means the worker's slot
-            count.
+        window: The maximum number of jobs that the primary is allowed to assign to the worker at one time. None means
+            the number of jobs that the worker can run at once.
     """
 
     shard_id: ShardId
@@ -199,7 +201,9 @@ class RunsFinished:
 
 @dataclass(slots=True)
 class ReturnJobs:
-    """Return unstarted jobs to the primary, because the worker has no free slot or no longer has the task.
+    """A message from a worker that gives unstarted jobs back to the primary.
+
+    The worker sends this if it has no free capacity or no longer defines the task.
 
     Attributes:
         window: See `RunsFinished.window`.
@@ -220,7 +224,7 @@ class ReportsAcked:
 
 @dataclass(slots=True)
 class RecallJobs:
-    """Ask a worker to stop these jobs, or not to start them, because they were cancelled or reassigned."""
+    """Ask a worker to stop or drop these jobs, because the jobs were cancelled or assigned to another worker."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -236,7 +240,7 @@ class RunsObsolete:
 
 @dataclass(slots=True)
 class CannotStop:
-    """Reply to `RecallJobs`: the worker cannot stop this job, so it keeps running."""
+    """Reply to `RecallJobs`: the worker cannot stop this job, so the job keeps running."""
 
     shard_id: ShardId
     job: JobId
@@ -244,9 +248,10 @@ class CannotStop:
 
 @dataclass(slots=True)
 class WindowUpdate:
-    """A worker's offer of capacity to a primary: the primary may have up to `window` jobs assigned to the worker.
+    """A message from a worker that announces to a primary how many jobs the worker accepts at one time (`window`).
 
-    The number covers all shards of that primary together. None means the worker's slot count.
+    The number is the total for all shards of that primary. None means the number of jobs that the worker can run at
+    once.
     """
 
     window: int | None
@@ -254,12 +259,12 @@ class WindowUpdate:
 
 @dataclass(slots=True)
 class NoWork:
-    """Notify a worker that this primary has no jobs for it. The worker can then offer its slots to another primary."""
+    """Notify a worker that this primary has no jobs to assign, so that the worker can ask another primary for jobs."""
 
 
 @dataclass(slots=True)
 class WorkAvailable:
-    """Notify a worker that this primary has ready jobs, but knows no worker with a free slot."""
+    """Notify a worker that this primary has ready jobs and has not found a worker with free capacity."""
 
 
 @dataclass(slots=True)
@@ -283,7 +288,7 @@ class AssignmentsMissing:
 
 @dataclass(slots=True)
 class QueryAssignments:
-    """Ask a member which jobs of a shard are assigned to it, and whether the shard has a new primary.
+    """Ask a member which jobs of a shard it is working on, and whether the shard has a new primary.
 
     This message is called the *recovery query*. It is sent when the shard's primary has died, has come back, or has a
     blocked event loop. The sender is either the old primary, or the backup that intends to take over.
@@ -313,12 +318,14 @@ class ActiveAssignments:
     Attributes:
         into: The shard that has taken over the queried shard, if any.
         more: Another part of the reply follows.
-        has_replica: Whether the sender has a copy of the shard `into`. The exact meaning depends on the case. (1)
-            `into` is not the queried shard. Then either its primary is gone too and the sender has a replica, or the
-            sender is its primary, has come back, and does not know yet whether it keeps that shard. (2) `into` is the
-            queried shard, and its old primary sent the query. Then that primary has lost the end of its log, and will
-            receive the sender's replica. (3) `into` is the queried shard, and another member sent the query. Then the
-            sender is the primary, and has at least as many log entries as that member.
+        has_replica: Whether the sender has a copy of the shard `into`. The exact meaning depends on the case.
+            - If `into` is not the queried shard, there are two possibilities. Either the primary of `into` is also
+              gone, and the sender has a replica. Or the sender is the primary of `into`, has just come back, and is
+              still checking whether it keeps that shard.
+            - If `into` is the queried shard and the old primary sent the query, that primary has lost its last log
+              entries. The sender will send its replica to that primary.
+            - If `into` is the queried shard and another member sent the query, the sender is the primary. The sender
+              has at least as many log entries as that member.
     """
 
     ref: int
@@ -330,7 +337,7 @@ class ActiveAssignments:
 
 @dataclass(slots=True)
 class ShardMoved:
-    """An announcement that the jobs and assignments of `shard_id` now belong to the shard `into`.
+    """An announcement that all jobs of the shard `shard_id`, including running jobs, now belong to the shard `into`.
 
     If the two ids are equal, a takeover of the shard was cancelled, and the existing primary continues.
 
@@ -366,7 +373,10 @@ class HandoffChunk:
 
 @dataclass(slots=True)
 class HandoffAccepted:
-    """Reply to a shard handoff: the receiving node has merged the shard into `into`, and has replicated the result."""
+    """Reply to a shard handoff: the handoff has succeeded.
+
+    The receiving node has merged the jobs into its shard `into` and has replicated them.
+    """
 
     shard_id: ShardId
     into: ShardId
@@ -376,7 +386,7 @@ class HandoffAccepted:
 class HandoffRefused:
     """Reply to a shard handoff: the receiving node cannot take the shard.
 
-    Either that node has left the cluster, or it is not the owner of the delayed queue.
+    Either that node has left the cluster, or it was offered the delayed queue but is not the elected leader.
 
     Attributes:
         lacks_replica: The receiver could take the shard, but lacks the replica that the handoff refers to.
@@ -388,7 +398,10 @@ class HandoffRefused:
 
 @dataclass(slots=True)
 class OwnerAnnouncement:
-    """An announcement that the delayed queue is now in the shard `shard_id`, whose primary is the elected leader."""
+    """An announcement of the leader that manages the delayed jobs.
+
+    The leader is the primary of the shard `shard_id`.
+    """
 
     shard_id: ShardId
 
@@ -398,7 +411,10 @@ class OwnerAnnouncement:
 
 @dataclass(slots=True)
 class Rejected:
-    """The reply to a frame from another cluster or from an incompatible version. The frame is otherwise ignored."""
+    """The reply to a frame that comes from another cluster or from an incompatible version of zhero.
+
+    The receiver does not process such a frame.
+    """
 
     reason: str
 
@@ -446,7 +462,8 @@ class Frame:
         messages: Messages that may be lost.
         reliable: Messages that arrive once and in order, in this frame or a retransmission. Only members use them.
         first_sequence: The sequence number of the first reliable message; 0 if there is none.
-        ack: The sequence number up to which the sender has received the other side's reliable messages; 0 if none.
+        ack: The sequence number of the last reliable message that the sender has received from the receiver; 0 if there
+            is none.
     """
 
     sender: Incarnation

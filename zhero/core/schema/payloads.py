@@ -1,4 +1,4 @@
-"""The data that a caller attaches to a job (encoded arguments and name-value headers), and functions for its size."""
+"""Types for the encoded arguments and the name-value headers of a job, and functions that compute their size."""
 
 from __future__ import annotations
 

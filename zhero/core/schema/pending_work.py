@@ -16,9 +16,9 @@ class PendingWork:
     """Flags that show which components have work to do in the next call of `Engine.process_pending`.
 
     Attributes:
-        cluster: There is work for membership, failover, the choice of backups or cluster-wide queries. Such work is
-            rare and interdependent, so it shares one flag, which makes the engine call every component. The flag stays
-            set while a shard lacks its primary or a replica.
+        cluster: There is work for membership, failover, the choice of backups or cluster-wide queries. These kinds of
+            work are rare and depend on each other, so they share one flag. While this flag is set, the engine calls
+            every component. The flag stays set as long as a shard has no primary or too few replicas.
         acks: A local replica has log entries that it must acknowledge to its primary.
         dispatch: There are jobs to assign, or a worker that offered capacity waits for a reply.
         assignments: This node, as a worker, has job results to send, or primaries are waiting for one of its slots.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def deadline_after(now_ms: int, duration_ms: int) -> int:
-    """Return the first timestamp at which `duration_ms` has certainly passed.
+    """Return the earliest timestamp at which at least `duration_ms` will have passed since `now_ms`.
 
     The clock is rounded down to whole milliseconds, so the result includes one extra millisecond.
     """
@@ -21,5 +21,8 @@ def earliest(*timestamps: int | None) -> int | None:
 
 
 def time_until(now_ms: int, at_ms: int) -> int:
-    """Return the time left until the deadline `at_ms`, minus the extra millisecond that `deadline_after` adds."""
+    """Return the milliseconds left until the deadline `at_ms`, or 0 if the deadline has passed.
+
+    The result does not include the extra millisecond that `deadline_after` adds for rounding.
+    """
     return max(0, at_ms - now_ms - 1)

@@ -21,7 +21,7 @@ from .workflows import StepSpec
 Scope = Literal["any", "all"]
 
 WorkKey = tuple[str, str]
-"""A pair of a task name and a task definition, which determines the workers that can run a job.
+"""A (task name, task definition) pair. The pair determines which workers can run a job.
 
 The definition identifies a version of the task's code (see `definitions.py`). An empty definition matches any version.
 """
@@ -33,7 +33,7 @@ SortKey = tuple[int, JobId]
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The options of a job. Jobs that are enqueued with the same options share one instance.
+    """The task name and options of a job. Jobs that are enqueued with the same options share one instance.
 
     Attributes:
         task: The name of the task.
@@ -47,14 +47,15 @@ class Header:
         key: The job's custom id; empty if it has none, or if the id is longer than `KEY_MAX_LENGTH`. A job with a key
             has its own header.
         function: The function that the job was enqueued for, if several share the task name; empty means any.
-        carried: Name-value pairs that are stored with the job, such as a trace context. They differ between enqueue
-            calls, so only the jobs of one call share a header that has such pairs.
+        carried: Name-value pairs that are stored with the job, such as a trace context. The pairs differ for each
+            enqueue call, so a header with such pairs is never shared between calls.
         limits: The concurrency limits and rate limits of the job. They are enforced only in the shard of the delayed
             queue.
         unique: The deduplication key, or None. A job with such a key has its own header.
-        step: The job's role in a workflow, or None. A header with a step is shared only by the jobs into which that
-            step splits a list.
-        definition: The code that enqueued the job, as `Definition.text`; empty if zhero 0.2.0 or earlier stored it.
+        step: The job's role in a workflow, or None. Each step has its own header. If a step runs one job for each item
+            of a list, these jobs share the header.
+        definition: The version of the task's code in the process that enqueued the job, as `Definition.text`. It is
+            empty if the job was stored by zhero 0.2.0 or earlier.
     """
 
     task: str
@@ -85,7 +86,7 @@ class Header:
 
     @property
     def work_key(self) -> WorkKey:
-        """The task and the definition that a worker needs in order to run these jobs."""
+        """The task name and the version of the task's code. A worker must have both to run jobs with this header."""
         return self.task, self.definition or self.function
 
 
@@ -93,19 +94,19 @@ class Header:
 class TaskSpec:
     """The description of a task that a member advertises to its peers.
 
-    Do not rename the fields: they are part of the task table hash that members exchange.
+    Do not rename the fields: members compare their task definitions by a hash that includes the field names.
 
     Attributes:
         frequency_ms: The interval of a periodic task; 0 if the task has no interval.
         fixed_rate: The interval counts from the previous due time, not from the end of the previous run.
-        run_on_start: The first occurrence is due immediately, not after one interval.
-        reenqueue_on_error: The schedule continues after an occurrence fails.
+        run_on_start: The first run is due immediately, not after one interval.
+        reenqueue_on_error: The schedule continues after a run fails.
         sensitive: The names of the parameters whose values are redacted.
         version: If members define the task differently, the definition with the highest version is used.
         function: The module and name of the task's function; empty if unknown. Two programs may use one task name.
         cron: A cron expression with its time zone, such as `0 9 * * mon-fri Europe/Berlin`, or empty. Only the
             `calendar` function that is passed to the engine interprets it.
-        jitter_ms: The maximum delay added to each cron occurrence. The actual delay is derived from a hash.
+        jitter_ms: The maximum delay added to each run of a cron task. The actual delay is derived from a hash.
         max_late_ms: A scheduled run is skipped if it would start later than this; 0 means that no run is skipped.
         limits: The concurrency limits and rate limits of the task's jobs.
         unique: The deduplication rule, or None.
@@ -158,7 +159,7 @@ class TaskSpec:
 
 
 class Status(Enum):
-    """The way in which a run, or a whole job, finished."""
+    """The final status of a job or of one attempt, such as succeeded or failed."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -172,7 +173,7 @@ class Status(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An exception converted to text. Exceptions leave their process only in this form."""
+    """An exception converted to text. Exceptions are sent to other processes only in this form."""
 
     kind: str
     message: str
@@ -194,7 +195,8 @@ class Pause:
 
     Attributes:
         where: Encoded arguments. Only jobs with these values are paused; `NO_PARAMS` matches every job.
-        at_ms: When the rule was issued, in ms since the epoch. Of two rules for the same jobs, the later one wins.
+        at_ms: When the rule was issued, in ms since the epoch. If two rules apply to the same jobs, the later rule
+            wins.
         until_ms: When the pause expires, in ms since the epoch; 0 means never.
         is_lifted: The pause was lifted, and the jobs may start again.
     """
@@ -211,7 +213,7 @@ SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 
 
 class Disposition(Enum):
-    """What happens to a job after an attempt, such as a retry.
+    """The action to take after an attempt at a job has ended, such as retrying the job.
 
     The worker makes this decision, so the primary does not need the task's code.
     """
@@ -225,12 +227,12 @@ class Disposition(Enum):
 
 @dataclass(slots=True)
 class Run:
-    """One attempt at a job, in the form that the executor receives.
+    """One attempt at a job, with the data that the executor needs to run it.
 
     Attributes:
         attempt: The number of this attempt, from 1. It always increases, so (epoch, attempt) is a fencing token.
         tries: How many attempts count against `retries`, including this one.
-        number: The occurrence number for a periodic task; otherwise 0.
+        number: For a periodic task, the number of the scheduled run; otherwise 0.
         checkpoint: The encoded state that this run or an earlier one saved last; empty if there is none.
     """
 
@@ -247,7 +249,7 @@ class Run:
 
 @dataclass(slots=True)
 class RunReport:
-    """The result of one attempt at a job, as the executor reports it.
+    """The result of one attempt at a job, as reported by the executor.
 
     Attributes:
         delay_ms: For RETRY and SNOOZE, how long to wait before the next run.
@@ -265,8 +267,8 @@ class RunReport:
 def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
     """Return the report for a job that was interrupted because its node is stopping.
 
-    The job is requeued without using up a retry. The exception is an at-most-once job that has started: it cannot run
-    again, so it is reported as lost.
+    The job is requeued without using up a retry. But an at-most-once job that has already started must not run again,
+    so such a job is reported as lost.
     """
     if has_started and run.header.once:
         return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST))
@@ -291,8 +293,8 @@ class Progress:
 class JobState(Enum):
     """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
-    A job is DOUBTFUL if it may run at most once and its primary became unreachable, so that no member knows whether the
-    job has started.
+    DOUBTFUL applies only to at-most-once jobs. It means that the job's primary became unreachable, so the other members
+    do not know whether the job has started.
     """
 
     DELAYED = "delayed"
@@ -339,9 +341,9 @@ class JobInfo:
 
     Attributes:
         node: The member to which the job is assigned.
-        parent: The broadcast job of a child job, or the workflow of a step; otherwise 0.
-        number: The occurrence number for a periodic task; otherwise 0.
-        outcome: The outcome of the last finished run: the failure that caused a retry or a dead letter.
+        parent: The id of the broadcast or workflow that the job belongs to; otherwise 0.
+        number: For a periodic task, the number of the scheduled run; otherwise 0.
+        outcome: The outcome of the last finished attempt. This is the failure that caused a retry or a dead letter.
         sensitive: The names of the parameters whose values must be redacted.
         key: The job's custom id; empty if it has none.
         ended_at_ms: For a dead letter, when its last run finished.
@@ -376,7 +378,10 @@ class JobInfo:
 
     @property
     def sort_key(self) -> SortKey:
-        """The key that orders listings: live jobs by due time, and dead letters newest first."""
+        """The sort key for job listings.
+
+        Unfinished jobs are sorted by due time, and dead letters from newest to oldest.
+        """
         if self.state is JobState.DEAD:
             return -self.ended_at_ms, self.job
         return self.run_at_ms or self.enqueued_at_ms, self.job

@@ -35,7 +35,7 @@ class StepInput:
 
 @dataclass(frozen=True, slots=True)
 class StepSpec:
-    """The role of a job in its workflow.
+    """The position of a job in a workflow, and its dependencies on other steps.
 
     Attributes:
         flow: The id of the job that represents the whole workflow. That job is step 0, and receives the workflow's
