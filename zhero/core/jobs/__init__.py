@@ -1,4 +1,4 @@
-"""The state machine of a shard, which the primary, its backups and journal replay all run in the same way.
+"""The state machine of a shard. The primary, the backups and the replay of a journal all use this same code.
 
 `transitions.py` lists the state changes of a job, and `shard.py` applies each kind of log entry. `store.py` stores the
 jobs, `queue.py` orders them, `schedules.py` tracks periodic tasks, and `result_store.py` keeps the results of finished

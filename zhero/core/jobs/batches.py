@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..schema.ids import JobId
 
 PART_BYTES = 128 * 1024
-"""Approximate maximum size of one log entry of a batch."""
+"""The approximate maximum size of one log entry. A larger batch of jobs is split into several entries."""
 
 
 def split_batch(jobs: list[tuple[JobId, bytes]], size_bytes: int) -> list[list[tuple[JobId, bytes]]]:

@@ -21,7 +21,7 @@ _JOB_BITS = 128
 _JOB_MASK = (1 << _JOB_BITS) - 1
 
 _SortedRun = tuple[int, int, tuple[int, ...]]
-"""A sorted sequence of heap keys, as (smallest remaining key, offset of that key, all keys)."""
+"""A sorted tuple of heap keys with a read position: (smallest unread key, index of that key, all keys)."""
 
 
 class DueQueue:
@@ -76,7 +76,10 @@ class DueQueue:
         heappush(self._runs, (run[0], 0, run))
 
     def _first_key(self) -> int | None:
-        """Return the smallest heap key, or None if the queue is empty. The key's job may no longer be delayed."""
+        """Return the smallest key in the queue, or None if the queue is empty.
+
+        The key can be outdated, which means that its job is no longer delayed.
+        """
         if self._runs and not (self._recent and self._recent[0] < self._runs[0][0]):
             return self._runs[0][0]
         return self._recent[0] if self._recent else None
@@ -115,9 +118,10 @@ class DueQueue:
         return list(taken)
 
     def _pop_before(self, end_key: int, max_count: int) -> Sequence[int]:
-        """Remove and return up to `max_count` of the smallest keys that are below `end_key`.
+        """Remove and return up to `max_count` keys that are less than `end_key`, smallest first.
 
-        One call takes keys from only one container (the heap or one sorted tuple), so more such keys may remain.
+        The keys are stored in a heap and in several sorted tuples. One call reads only one of these containers, so
+        other keys below `end_key` can remain.
         """
         recent, runs = self._recent, self._runs
         if not runs or (recent and recent[0] < runs[0][0]):

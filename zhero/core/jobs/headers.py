@@ -10,7 +10,10 @@ from ..schema.values import Header
 
 
 class HeaderTable:
-    """A two-way map between headers and their numbers, which are allocated in order of first use."""
+    """A table that gives each job header (task and options) a number, and supports lookups in both directions.
+
+    The headers are numbered in the order in which they are added.
+    """
 
     def __init__(self) -> None:
         self.by_number: list[Header] = []
@@ -34,7 +37,10 @@ class HeaderTable:
         return self.by_number[int.from_bytes(packed[:4])]
 
     def prefixes_of(self, task: str) -> set[bytes]:
-        """Return the numbers of all headers of `task`, each as the four bytes with which a packed job begins."""
+        """Return the byte prefixes that identify the queued jobs of `task`.
+
+        A queued job is stored as bytes, and its first four bytes are the number of its header in this table.
+        """
         return {number.to_bytes(4) for header, number in self._numbers.items() if header.task == task}
 
     def from_number(self, first: int) -> list[Header]:

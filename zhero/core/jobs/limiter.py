@@ -15,8 +15,8 @@ Lanes that need the same permits take turns.
                +-----------------------------+
 ```
 
-Invariant: every lane with jobs waits for a permit pool that is either full or marked as changed, and `process_pending`
-examines the changed pools. Memory use is bounded by the jobs of the shard.
+The permits of one limit form a *pool*. Every non-empty lane waits for one pool. That pool either has no free permit or
+is marked as changed, and `process_pending` examines all changed pools. Memory use is bounded by the jobs of the shard.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from ..schema.values import Header, WorkKey
 from .permits import Lane, PermitPool, PoolKey, WorkClass
 
 VALUE_MAX_BYTES = 32
-"""Maximum length of the argument value by which a limit is partitioned. A longer value is hashed."""
+"""The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
 
 _IN_ORDER = attrgetter("in_order")
 
@@ -46,9 +46,10 @@ The function returns the encoded value, or None if the job has no such argument.
 
 
 def read_no_param(params: bytes, name: str) -> bytes | None:
-    """Report every argument as missing. This is the default `ReadParam` of an engine that cannot decode arguments.
+    """Return None, as if the job had no argument called `name`.
 
-    All jobs of a partitioned limit then share one partition.
+    An engine that cannot decode arguments uses this function as its `ReadParam`. A limit with a `by` argument then
+    applies to all its jobs together, and not to each argument value separately.
     """
     return None
 
@@ -65,7 +66,8 @@ class Limiter:
         is_ready: Returns whether a job may be dispatched.
         is_assigned: Returns whether a job is assigned to a worker.
         push: Adds an admitted job to the ready queue.
-        limiter_states: For each rate limit, the time in ms until which its allowance is used up. This is replicated.
+        limiter_states: For each rate limit, the time in ms before which no further job can start. These times are
+            replicated.
         ready_at_ms: Returns the time at which a ready job became ready.
     """
 
@@ -114,23 +116,27 @@ class Limiter:
                 self._changed[pool] = None
 
     def add_ready(self, header: Header, jobs: list[JobId], *, front: bool) -> None:
-        """Add jobs that have become ready and now need permits. Pass `front=True` for jobs that a worker returned."""
+        """Add ready jobs that must wait for their concurrency or rate limits.
+
+        Pass `front=True` to put the jobs first in line, for example because a worker returned them unstarted.
+        """
         self._arrived.append((header, jobs, front))
 
     def restore_order(self) -> None:
-        """Request that the next `process_pending` sorts the jobs of strict FIFO limits, which an
-        import has reordered.
+        """Make the next `process_pending` call sort the jobs that must run in strict FIFO order.
+
+        Call this after importing jobs from another shard, because an import can change their order.
         """
         self._is_out_of_order = True
 
     def adopt(self, job: JobId) -> None:
-        """Give permits to a job that is found to be running on a worker already, even if this exceeds a limit."""
+        """Count a job that is already running on a worker against its limits, even if this exceeds a limit."""
         if self._is_initialized:
             self.release(job)
             self._adopted.append(job)
 
     def release(self, job: JobId, *, will_retry: bool = False, has_started: bool = True) -> None:
-        """Release the permits of a job that is no longer ready or assigned.
+        """Stop counting a job against its limits, because the job is no longer ready or assigned to a worker.
 
         Args:
             will_retry: Whether the job will run again. If so, the job keeps the permits of its strict FIFO (`in_order`)
@@ -181,9 +187,10 @@ class Limiter:
             self._release_lane(lane)
 
     def try_acquire(self, job: JobId) -> bool:
-        """Try to acquire the permits of a job from the ready queue, and return whether the job may be assigned.
+        """Check the limits of a ready job, and return whether the job can be assigned to a worker now.
 
-        If a permit is not available, the job goes back to the front of its queue in the limiter.
+        If so, the job acquires a permit from each of its limits. Otherwise the job goes back to the front of its
+        waiting queue.
         """
         lane = self._admitted.pop(job, None)
         if lane is None:
@@ -220,7 +227,9 @@ class Limiter:
         self._assigned[job] = lane
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the rate limiter states that must be replicated after `jobs` have acquired their permits.
+        """Return the states of the rate limits of `jobs`, so that the primary can replicate these states.
+
+        Call this after the jobs have acquired their permits.
 
         Only rate limits with a long interval between job starts (`SLOW_INTERVAL_US`) are replicated.
         """
@@ -234,7 +243,7 @@ class Limiter:
         return [candidate.limiter_state for candidate in slow]
 
     def block_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
-        """Prevent all jobs that share a limit with the assigned `job` from starting before `until_ms`.
+        """Prevent other jobs from starting before `until_ms` if they share a limit with the assigned job `job`.
 
         If the job has rate limits, only the rate limits are blocked. Otherwise all its limits are blocked. Return the
         new states of the blocked limits.
@@ -247,9 +256,10 @@ class Limiter:
         return [candidate.limiter_state for candidate in pools]
 
     def apply_limiter_state(self, key: PoolKey, until_ms: int) -> None:
-        """Record that the allowance of a rate limit is used up until `until_ms`.
+        """Record that the rate limit `key` allows no further job to start before `until_ms`.
 
-        The call has an effect only for state from a journal or another primary. The limiter already has its own state.
+        This restores state that comes from a journal or from another primary. State that this limiter produced itself
+        is already known, so the call then changes nothing.
         """
         pool = self._pools.get(key)
         if pool is not None and until_ms > pool.idle_at_ms:
@@ -276,12 +286,14 @@ class Limiter:
         *,
         is_inherited: bool,
     ) -> None:
-        """Move every waiting job for which permits are available to the ready queue.
+        """Move to the ready queue every waiting job that its concurrency and rate limits now allow to start.
 
         Args:
-            read_param: Reads the argument by which a limit is partitioned.
-            assigned_jobs: Returns all jobs that may be assigned. It is called only the first time.
-            retrying_jobs: Returns the jobs that are waiting for a retry. It is called only the first time.
+            read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
+            assigned_jobs: Returns the jobs that might be assigned to workers. Only the first `process_pending` call
+                uses this function.
+            retrying_jobs: Returns the jobs that are waiting for a retry. Only the first `process_pending` call uses
+                this function.
             is_inherited: Whether this shard continues from an earlier primary or process. If so, the limiter does not
                 know when the last jobs started.
         """
@@ -362,9 +374,9 @@ class Limiter:
             self._drop_lane_if_unused(common_lane)  # the lane is unused if none of the jobs is still ready
 
     def _admit_waiting(self, pool: PermitPool) -> None:
-        """Move jobs that wait for `pool` to the ready queue for as long as the pool has free permits.
+        """Move waiting jobs to the ready queue until the limit that `pool` enforces has no free permits.
 
-        The waiting job queues (lanes) are served in round-robin order.
+        If several queues of jobs wait for this limit, the queues take turns.
         """
         for kind, lanes in list(pool.waiting.items()):
             while lanes:
@@ -396,7 +408,7 @@ class Limiter:
                 del pool.waiting[kind]
 
     def _admit(self, lane: Lane, job: JobId) -> None:
-        """Move `job` from the front of its waiting queue, `lane`, to the ready queue."""
+        """Move `job` to the ready queue. The job must be the first in the waiting queue `lane`."""
         lane.jobs.popleft()
         self.size -= 1
         lane.active_count += 1
@@ -413,7 +425,7 @@ class Limiter:
         return pool.has_permit(job, self._now_ms, pool.admitted.get(kind, 0))
 
     def _set_open_timer(self, pool: PermitPool) -> None:
-        """Set a timer for the time at which the rate limit of `pool` allows the next job to start, if that is later."""
+        """If the rate limit of `pool` blocks jobs now, set a timer for the moment when the next job can start."""
         if not pool.next_start_us:
             return  # the pool is not limited by time
         opens_at_ms = pool.opens_at_ms(self._now_ms)
@@ -427,7 +439,7 @@ class Limiter:
     def _next_job(self, lane: Lane) -> JobId | None:
         """Return the first job in the queue `lane` that is still ready, or None.
 
-        Drop the outdated ids before that job.
+        Earlier jobs that are no longer ready are removed from the queue.
         """
         jobs = lane.jobs
         while jobs:
@@ -496,7 +508,7 @@ class Limiter:
         self._drop_lane_if_unused(lane)
 
     def _drop_lane_if_unused(self, lane: Lane) -> None:
-        """Remove the job queue `lane` if no job uses it, together with the permit pools that only this queue used."""
+        """Remove the waiting queue `lane` if no job uses it. Also remove the permit pools that no other queue uses."""
         if lane.active_count or lane.jobs or lane.blocked_on is not None:
             return
         del self._lanes[lane.key]
@@ -505,7 +517,10 @@ class Limiter:
             self._drop_pool_if_unused(pool)
 
     def _drop_pool_if_unused(self, pool: PermitPool) -> None:
-        """Remove a permit pool that no job queue uses. If the pool's rate limit is still in effect, retry later."""
+        """Remove the permit pool of a limit if no waiting queue uses the pool.
+
+        If the rate limit still delays jobs, keep the pool and set a timer to check again later.
+        """
         if not pool.lane_count and not pool.timer_at_ms:
             idle_at_ms = pool.idle_at_ms
             if idle_at_ms <= self._now_ms:
@@ -514,7 +529,7 @@ class Limiter:
                 self._set_timer(pool, idle_at_ms)
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """Remove and return all jobs of `tasks` that the limiter tracks as ready, with or without a free permit.
+        """Remove and return all ready jobs of `tasks` from the limiter, whether or not a limit blocks them.
 
         The result may include jobs that are no longer ready.
         """
@@ -547,7 +562,7 @@ class Limiter:
             yield from lane.jobs
 
     def waiting_by_work(self) -> dict[WorkKey, int]:
-        """Count the jobs that wait for a permit, by task and task definition. Cancelled jobs may be counted too."""
+        """Count the jobs that a limit blocks, for each task and code version. The counts can include cancelled jobs."""
         counts: dict[WorkKey, int] = {}
         for lane in self._lanes.values():
             if self._next_job(lane) is not None:
@@ -555,7 +570,7 @@ class Limiter:
         return counts
 
     def waiting_by_limit(self) -> dict[str, int]:
-        """Count the blocked jobs by the name of the limit that blocks them. Cancelled jobs may be counted too."""
+        """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
         counts: dict[str, int] = {}
         for lane in self._lanes.values():
             if lane.blocked_on is not None and self._next_job(lane) is not None:

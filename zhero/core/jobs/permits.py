@@ -1,4 +1,6 @@
-"""The data structures of the limiter: pools of permits, and the queues (*lanes*) in which jobs wait for permits.
+"""The data structures of the limiter, which enforces concurrency limits and rate limits.
+
+A *pool* holds the permits of one limit. A *lane* is a queue of jobs that wait for permits.
 
 A pool enforces a concurrency limit, a rate limit, or both. Rate limits use the generic cell rate algorithm (GCRA),
 because fixed time windows would allow twice the rate at a window boundary. A pool stores one timestamp. Each job that
@@ -15,26 +17,33 @@ from ..schema.ids import NO_JOB, JobId
 from ..schema.values import Header, WorkKey
 
 WorkClass = tuple[WorkKey, int]
-"""A category of jobs, as ((task name, task definition), priority)."""
+"""A key that groups similar jobs. Its form is `((task name, task definition), priority)`."""
 
 PoolKey = tuple[str, bytes]
 """The key of a permit pool: the limit's name, and the encoded value of the limit's `by` argument."""
 
 SLOW_INTERVAL_US = 1_000_000
-"""A rate limit is *slow* if its jobs start at least this far apart. Only the state of slow limits is replicated."""
+"""The interval between job starts, in microseconds, from which a rate limit counts as slow.
+
+Only the state of slow rate limits is replicated.
+"""
 _US_PER_MS = 1_000
 _PADDED_US_PER_MS = 1_030
-"""Microseconds per millisecond, increased by 3%. It is used to compute the interval between job starts.
+"""The factor that converts a rate limit's period from milliseconds to microseconds, with a safety margin of 3%.
 
-The margin keeps the observed rate within the limit. Without it, jobs could start too close together, because some
-workers receive jobs sooner than others and because the limiter catches up after a job has started late.
+The margin makes the interval between job starts slightly longer, so that the observed rate stays within the limit.
+Without the margin, jobs could start too close together for two reasons. Some workers receive their jobs sooner than
+others, and the limiter catches up after a job has started late.
 """
 _TOLERANCE_US_PER_MS = 5
-"""How late a job may start without delaying the following jobs, in microseconds per ms of the rate limit's period."""
+"""The tolerance of a rate limit for late starts, in microseconds per millisecond of the limit's period.
+
+If a job starts late by less than the tolerance (0.5% of the period), the following jobs are not delayed.
+"""
 
 
 class Lane:
-    """A FIFO queue of jobs that need exactly the same permits.
+    """A FIFO queue of waiting jobs that are all subject to the same limits.
 
     Attributes:
         blocked_on: The permit pool for which these jobs are waiting, or None.
@@ -55,7 +64,9 @@ class Lane:
 
 
 class PermitPool:
-    """The permits of one limit. A limit that is partitioned by an argument has one pool for each argument value.
+    """The permits of one concurrency or rate limit. A job needs a permit to start.
+
+    A limit with a `by` argument has a separate pool for each value of that argument.
 
     Attributes:
         held_count: The number of jobs that hold a permit, because they are assigned or in `retrying`.
@@ -64,7 +75,7 @@ class PermitPool:
         waiting: The job queues (lanes) that wait for this pool, by task and priority, in the order of service. The dict
             has no empty values.
         lane_count: The number of job queues that use this pool.
-        next_start_us: The time until which the allowance of the rate limit is used up, or the limit is blocked.
+        next_start_us: The time before which the rate limit, or a snooze, allows no further job to start.
         last_started: The job that started last, or `NO_JOB`.
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
@@ -101,7 +112,7 @@ class PermitPool:
         self.interval_us = limit.per_ms * _PADDED_US_PER_MS // limit.starts + 1 if limit.starts else 0
 
     def has_permit(self, job: JobId, now_ms: int, ahead_count: int = 0) -> bool:
-        """Return whether `job` may start now if `ahead_count` other jobs start before it."""
+        """Return whether this limit allows `job` to start now, assuming that `ahead_count` other jobs start first."""
         running = self.limit.running
         if running:
             held_count = self.held_count - len(self.retrying) if job in self.retrying else self.held_count
@@ -112,7 +123,10 @@ class PermitPool:
         return self._earliest_start_us(now_ms) + ahead_count * self.interval_us <= now_ms * _US_PER_MS + _US_PER_MS - 1
 
     def _earliest_start_us(self, now_ms: int) -> int:
-        """Return the earliest time at which the next job may start. Unused burst allowance puts it in the past."""
+        """Return the earliest time at which the rate limit allows the next job to start, in microseconds.
+
+        The time is in the past if the limit allows a burst of several jobs now.
+        """
         return self._base_us(now_ms) - (self.limit.burst - 1) * self.interval_us
 
     def _base_us(self, now_ms: int) -> int:
@@ -123,20 +137,20 @@ class PermitPool:
         return self._earliest_start_us(now_ms) // _US_PER_MS
 
     def record_start(self, job: JobId, now_ms: int) -> None:
-        """Charge the rate limit for `job`, which is about to start."""
+        """Count the start of `job` against the rate limit."""
         if self.interval_us:
             self.last_started = job
             self.next_start_us = self._base_us(now_ms) + self.interval_us
 
     def undo_start(self, job: JobId) -> None:
-        """Refund the rate limit for a job that was assigned but never started."""
+        """Undo `record_start` for a job that was assigned to a worker but never started."""
         # If another job has started since, giving the allowance back could let two jobs start too close together.
         if self.last_started == job:
             self.last_started = NO_JOB
             self.next_start_us -= self.interval_us
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:
-        """Change the number of this pool's jobs in the ready queue by `count`, for one task and priority."""
+        """Add `count` to the number of this limit's jobs in the ready queue that have the given task and priority."""
         total = self.admitted.get(work_class, 0) + count
         if total:
             self.admitted[work_class] = total
@@ -149,19 +163,22 @@ class PermitPool:
         return -(-self.next_start_us // _US_PER_MS)
 
     def block_until(self, until_ms: int) -> None:
-        """Prevent jobs from starting before `until_ms`. No burst allowance builds up in the meantime."""
+        """Prevent jobs from starting before `until_ms`. The blocked time does not count towards a later burst."""
         self.next_start_us = max(self.next_start_us, until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us)
 
     @property
     def is_slow(self) -> bool:
-        """Whether jobs start so rarely under this rate limit that its state must be replicated.
+        """Whether this rate limit has such a long interval between job starts that its state must be replicated.
 
-        A faster limit needs no replication: after a failover, the new primary waits for one interval between job
-        starts.
+        The state of a faster limit is not replicated. After a failover, the new primary simply waits for one interval
+        before it starts a job.
         """
         return self.interval_us >= SLOW_INTERVAL_US
 
     @property
     def limiter_state(self) -> RateLimiterState:
-        """The rate limiter state that the next primary needs to keep the same rate."""
+        """The current state of the rate limit.
+
+        After a failover, the new primary uses this state to keep the same rate.
+        """
         return RateLimiterState(*self.key, self.idle_at_ms)

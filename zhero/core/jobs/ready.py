@@ -1,8 +1,8 @@
 """The order in which ready jobs are dispatched.
 
 Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. So a
-large backlog of one task does not delay other tasks, and neither do jobs that no worker can run. Each definition of a
-task has its own FIFO, because a worker may accept one definition and not another.
+large backlog of one task does not delay other tasks, and jobs that no worker can run do not delay other jobs. Each
+definition of a task has its own FIFO, because a worker may accept one definition and not another.
 
 Removal is lazy. An id whose job is no longer ready is *stale*, and stays until it reaches the front or `prune` is
 called.
@@ -19,7 +19,10 @@ from ..schema.members import Incarnation
 from ..schema.values import Header, WorkKey
 
 LOWER_PRIORITY_EVERY = 16
-"""Every Nth job is taken from a lower priority, so that no priority starves. The lower priorities take turns."""
+"""Every Nth dispatched job has a lower priority than the highest waiting job, so that no priority starves.
+
+This constant is N. The lower priorities take turns.
+"""
 
 IsReady = Callable[[JobId], bool]
 
@@ -54,7 +57,10 @@ class ReadyQueue:
             self.size += len(jobs)
 
     def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
-        """Add a job that a worker returned to the front of the FIFO for its task (`work`) and priority."""
+        """Put a job at the front of the FIFO for its task (`work`) and priority.
+
+        This is used when a worker returns the job without starting it.
+        """
         self._get_fifo(work, priority).appendleft(job)
         self.size += 1
 
@@ -145,10 +151,10 @@ class ReadyQueue:
             self._remove_fifo(priority, work)
 
     def waiting(self, is_ready: IsReady) -> dict[WorkKey, int]:
-        """Count the queued job ids by task and definition.
+        """Count the queued jobs for each task and code version.
 
-        A count may include jobs that are no longer ready, but includes at least one ready job. The cost is O(tasks),
-        plus O(1) for each outdated id that is dropped from the front of a FIFO.
+        A count can include jobs that are no longer ready. A task is listed only if at least one of its jobs is ready.
+        The cost is O(tasks), plus O(1) for each outdated id that is dropped from the front of a FIFO.
         """
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
@@ -163,7 +169,7 @@ class ReadyQueue:
         return counts
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """Remove and return all queued ids of `tasks`, for every definition and priority."""
+        """Remove and return the ids of all queued jobs of `tasks`, regardless of code version and priority."""
         taken: list[JobId] = []
         for priority, level in list(self._levels.items()):
             for work in [work for work in level if work[0] in tasks]:
@@ -173,7 +179,10 @@ class ReadyQueue:
         return taken
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first job of each FIFO, with its task. Call `waiting` first, which drops outdated ids."""
+        """Return the first job of each FIFO, together with the job's task name.
+
+        Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
+        """
         return [(work, fifo[0]) for level in self._levels.values() for work, fifo in level.items()]
 
     def extend(self, other: ReadyQueue) -> None:
@@ -195,10 +204,13 @@ class ReadyQueue:
 
 
 class ReadyQueues:
-    """The ready queues of one shard, separated by which members may run the jobs.
+    """All queues of ready jobs in one shard.
 
-    There is a shared queue for jobs that any member may run, a *pinned* queue per member for the child jobs of
-    broadcasts, and a queue for broadcast jobs whose child jobs do not exist yet.
+    There are three kinds of queues:
+
+    - One shared queue holds the jobs that any member can run.
+    - Each member has a *pinned* queue for the jobs that broadcasts have created for that member.
+    - One queue holds the broadcast jobs that have not been split into one job per member yet.
     """
 
     __slots__ = ("_broadcasts", "_is_ready", "_pinned", "_shared", "_shared_first")
@@ -216,15 +228,15 @@ class ReadyQueues:
         yield from self._pinned.values()
 
     def __bool__(self) -> bool:
-        """Return whether any job id is queued, even an outdated id.
+        """Return whether any queue contains a job id, even the id of a job that is no longer ready.
 
-        This is called for every job, so it must be fast.
+        This method is called for every job, so it must be fast.
         """
         return bool(self._pinned or self._shared.size or self._broadcasts.size)
 
     @property
     def has_broadcasts(self) -> bool:
-        """Whether any broadcast job or child job may be queued."""
+        """Whether the queues contain any job of a broadcast. The job might no longer be ready."""
         return bool(self._pinned or self._broadcasts.size)
 
     def __len__(self) -> int:
@@ -246,17 +258,18 @@ class ReadyQueues:
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
     def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None) -> None:
-        """Queue jobs that have become ready. If `target` is not None, only that member may run the jobs."""
+        """Queue jobs that have become ready. If `target` is not None, the jobs are reserved for that member."""
         self._queue_of(header, target).push(header.work_key, header.priority, jobs)
 
     def push_front(self, header: Header, job: JobId, target: Incarnation | None) -> None:
-        """Queue a job that came back from a worker at the front of its FIFO."""
+        """Put a job at the front of its queue, after a worker has returned the job."""
         self._queue_of(header, target).push_front(header.work_key, header.priority, job)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` jobs for `member`.
 
-        Half of the jobs come from the shared queue, and half from the queue of jobs that only this member may run.
+        If some jobs are reserved for this member, they make up half of the result. The other half comes from the queue
+        that all members share.
         """
         is_ready, shared, pinned = self._is_ready, self._shared, self._pinned.get(member)
         if not pinned:
@@ -270,7 +283,7 @@ class ReadyQueues:
         return list(taken)
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the task name and definition of each kind of queued broadcast job."""
+        """Return the (task name, task definition) pairs of the queued broadcast jobs."""
         return set(self._broadcasts.waiting(self._is_ready))
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
@@ -280,21 +293,21 @@ class ReadyQueues:
 
     @property
     def pinned_members(self) -> list[Incarnation]:
-        """The members for which jobs are queued that no other member may run."""
+        """The members for which queued jobs are reserved, as in a broadcast."""
         return [member for member, queue in self._pinned.items() if queue]
 
     def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
-        """Count the queued jobs that only `member` may run, by task and definition."""
+        """Count the queued jobs that are reserved for `member`, for each task and code version."""
         return self._pinned[member].waiting(self._is_ready)
 
     def pinned_to(self, member: Incarnation) -> list[JobId]:
-        """Return the ready jobs that only `member` may run."""
+        """Return the ready jobs that are reserved for `member`, as in a broadcast."""
         return [job for job in dict.fromkeys(self._pinned[member]) if self._is_ready(job)]
 
     def waiting(self) -> dict[WorkKey, int]:
-        """Count the job ids in all queues, by task and definition.
+        """Count the jobs in all queues, for each task and code version.
 
-        A count may include jobs that are no longer ready, but includes at least one ready job.
+        A count can include jobs that are no longer ready. A task is listed only if at least one of its jobs is ready.
         """
         counts: dict[WorkKey, int] = {}
         if not self:
@@ -307,11 +320,17 @@ class ReadyQueues:
         return counts
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
-        """Return the first job of each FIFO, with its task. Call `waiting` first, which drops outdated ids."""
+        """Return the first job of each FIFO, together with the job's task name.
+
+        Call `waiting` before this method, to remove the jobs that are no longer ready from the front of each FIFO.
+        """
         return [head for queue in self._queues() for head in queue.heads()]
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Move the jobs that only incarnation `old` may run to incarnation `new`, after that member has rejoined."""
+        """Update the jobs that are reserved for a member after the member has rejoined the cluster.
+
+        The jobs move from the member's `old` incarnation to its `new` incarnation.
+        """
         queue = self._pinned.pop(old, None)
         if queue is not None:
             queue.extend(self._pinned.get(new, ReadyQueue()))

@@ -27,7 +27,10 @@ from ..schema.timestamps import earliest
 from ..schema.values import Outcome
 
 STALE_MAX_COUNT = 1000
-"""Number of outdated job ids that the expiry queues may hold, in addition to one for each stored outcome."""
+"""The number of outdated job ids that the expiry queues tolerate.
+
+The outdated ids are removed when their count exceeds this number plus the number of stored outcomes.
+"""
 
 TOMBSTONE_MIN_MS = 60_000
 """Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter.
@@ -37,7 +40,7 @@ The value is longer than the longest stall of an event loop that the cluster tol
 
 
 class _ResultGroup:
-    """Jobs that finished in the same millisecond with the same outcome, apart from their return values.
+    """A group of jobs that finished in the same millisecond with the same status. Their return values can differ.
 
     Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
 
@@ -83,7 +86,7 @@ class ResultStore:
         return job in self._groups or job in self._keyed_ids or job in self._tombstones
 
     def contains_none(self, jobs: Collection[JobId]) -> bool:
-        """Return whether all of `jobs` are unknown to the store: it has no outcome, custom id or tombstone for them."""
+        """Return True if the store has no information about any of `jobs`: no outcome, custom id or tombstone."""
         return not any(
             table and not table.keys().isdisjoint(jobs) for table in (self._groups, self._keyed_ids, self._tombstones)
         )
@@ -109,9 +112,10 @@ class ResultStore:
         self.add_all([job], [outcome], at_ms, ttl_ms)
 
     def add_all(self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int) -> None:
-        """Store the outcomes of distinct jobs that finished at `at_ms` with the same status.
+        """Store the outcomes of several jobs that all finished at `at_ms` with the same status.
 
-        The store keeps the list `jobs` without copying it. Each job costs one dict entry, or two if the results differ.
+        `jobs` must not contain duplicates. The store keeps that list without copying it. Each job needs one dict entry,
+        or two entries if the jobs have different return values.
         """
         group = _ResultGroup(at_ms + ttl_ms, jobs, outcomes[0], ttl_ms)
         if len(outcomes) > 1 and not all(map(is_, outcomes, repeat(outcomes[0]))):
@@ -139,7 +143,7 @@ class ResultStore:
         return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, self._unique_windows.get(job))
 
     def add_unique_window(self, job: JobId, window: UniqueWindow) -> None:
-        """Record that the finished unique `job` keeps rejecting duplicates until the end of the time `window`.
+        """Record that duplicates of the finished `job` must be rejected until the time given in `window`.
 
         The call has no effect if the job's outcome is not stored.
         """
@@ -148,7 +152,10 @@ class ResultStore:
             self._by_unique_key[window.key] = job
 
     def find_duplicate(self, key: bytes, now_ms: int) -> JobId | None:
-        """Return the finished job with this deduplication key if that job still rejects duplicates, or else None."""
+        """Return the finished job that has the deduplication `key`, if its duplicates must still be rejected.
+
+        Otherwise return None.
+        """
         job = self._by_unique_key.get(key)
         return job if job is not None and now_ms < self._unique_windows[job].until_ms else None
 
@@ -222,9 +229,10 @@ class ResultStore:
     def mark_imported(self, jobs: list[JobId]) -> None:
         """Remember that `jobs` were imported from another primary.
 
-        That primary may be unreachable but still alive. If it returns after the jobs have finished here and their
-        results have expired, these ids are the only way to recognize the jobs that it offers. Do not pass custom ids,
-        because a custom id may belong to a new job by then. When the table is full, its older half is dropped.
+        That primary might be alive but unreachable. If it comes back, it offers the same jobs again. The jobs might
+        have finished here by then, and their results might have expired. Only the remembered ids then show that the
+        jobs are not new. Do not pass custom ids, because a custom id may belong to a new job by then. When the table is
+        full, its older half is dropped.
         """
         batch_number, expires_at_ms = self._import_batches[-1] if self._import_batches else (0, 1)
         if expires_at_ms:
@@ -238,7 +246,7 @@ class ResultStore:
             self._imported = dict(islice(self._imported.items(), len(self._imported) // 2, None))
 
     def was_imported(self, job: JobId) -> bool:
-        """Return whether `job` was imported from another primary. The job may be live or finished."""
+        """Return whether `job` was imported from another primary, whether or not the job has finished since."""
         return job in self._imported
 
     def imported_none(self, jobs: Collection[JobId]) -> bool:
@@ -258,9 +266,9 @@ class ResultStore:
             }
 
     def revive(self, job: JobId) -> None:
-        """Forget that `job` has finished, because it will run again.
+        """Forget that `job` has finished, because the job will run again.
 
-        Its entries in the expiry queues become outdated.
+        The job's id stays in the expiry queues, where it is ignored from now on.
         """
         self._keyed_ids.pop(job, None)
         self._tombstones.pop(job, None)
@@ -281,7 +289,7 @@ class ResultStore:
             self._prune()
 
     def _prune(self) -> None:
-        """Remove the ids of jobs whose outcomes were dropped from the expiry queues."""
+        """Clean up the expiry queues by removing the jobs that no longer have a stored outcome."""
         groups = self._groups
         for ttl_ms, queue in list(self._expiry_queues.items()):
             for group in queue:
@@ -292,9 +300,9 @@ class ResultStore:
                 del self._expiry_queues[ttl_ms]
 
     def add_tombstone(self, job: JobId, at_ms: int) -> None:
-        """Record that `job` has finished. This record, the tombstone, is kept for longer than the job's outcome.
+        """Add a tombstone, which records only that `job` has finished and is kept longer than the job's outcome.
 
-        The tombstone prevents a repeated request, or a primary that returns, from running the job again.
+        The tombstone prevents the job from running again if a request is repeated or a former primary comes back.
         """
         expires_at_ms = self._tombstones[job] = at_ms + TOMBSTONE_MIN_MS
         self._tombstone_queue.append((expires_at_ms, job))
@@ -332,7 +340,7 @@ class ResultStore:
             self._expire_imports(now_ms)
 
     def _evict(self, count: int) -> None:
-        """Evict up to `count` outcomes, all from the oldest group of finished jobs."""
+        """Remove up to `count` stored outcomes to make space. All come from the oldest group of finished jobs."""
         queues = self._expiry_queues
         ttl_ms = (
             min(queues, key=lambda ttl_key: queues[ttl_key][0].expires_at_ms - ttl_key)

@@ -1,4 +1,4 @@
-"""An index of the jobs that belong to each workflow, and of their recent changes.
+"""An index that lists the jobs of each workflow and tracks which of these jobs have changed recently.
 
 A workflow consists only of jobs: a root job for the whole workflow, and one job for each step. The header of a step
 lists its dependencies and inputs (`StepSpec`). This index is derived from those jobs, so every replica has it and a
@@ -17,7 +17,7 @@ from ..schema.values import JobState, Progress
 SHOWN_TASKS_MAX_COUNT = 3
 """Maximum number of task names that a job listing shows as the dependencies of a waiting workflow step."""
 SCANNED_STEPS_MAX_COUNT = 100
-"""Maximum number of a workflow step's dependencies that are examined to find task names for a job listing."""
+"""The maximum number of dependencies to examine when a job listing shows what a workflow step is waiting for."""
 
 
 class StepIndex:
@@ -39,7 +39,7 @@ class StepIndex:
         self.deferred: dict[JobId, None] = {}
 
     def update(self, record: JobRecord) -> None:
-        """Index a live job or dead letter that is new or has changed. A job outside a workflow is ignored."""
+        """Update the index for a job or dead letter that is new or has changed. Jobs outside workflows are ignored."""
         step = record.header.step
         if step is None:
             return
@@ -72,7 +72,7 @@ class StepIndex:
         return tuple(islice(dict.fromkeys(other.header.task for other in found), SHOWN_TASKS_MAX_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
-        """Return the number of a workflow's jobs that have succeeded, and the total number created so far."""
+        """Return how many jobs of the workflow `flow` have succeeded, and how many of its jobs exist so far."""
         jobs = self.jobs[flow].keys()
         return Progress(len(jobs & self.completed.keys()), len(jobs) - 1)
 

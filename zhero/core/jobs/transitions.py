@@ -1,7 +1,8 @@
 """The state transitions of a job.
 
-`TRANSITIONS` maps a state and an entry type to the next state. A combination that a race can cause, such as a late
-report or a job that is returned after it was cancelled, maps to None and is ignored. A missing combination is a `Bug`.
+`TRANSITIONS` maps a state and an entry type to the next state. Some combinations occur only in a race, for example when
+a worker's result arrives late or a worker returns a job that was cancelled. These combinations map to None, and the
+entry is ignored. A missing combination is a `Bug`.
 
 ```
          Put            Due            Assigned            (started)

@@ -1,4 +1,4 @@
-"""Ready jobs that may not start yet, because the log entry that made them ready is not committed.
+"""Ready jobs that must wait before they start, because their log entries are not committed yet.
 
 The jobs of one entry form a group. There is one queue of groups for each requested number of replicas. Each queue is in
 log order, so only its first group needs to be checked. Cancelled jobs are not removed: when a group is committed, the
@@ -18,11 +18,11 @@ from ..schema.values import Header, WorkKey
 
 @dataclass(slots=True)
 class UncommittedGroup:
-    """The jobs that one log entry made ready.
+    """A group of jobs that became ready through the same log entry.
 
     Attributes:
         index: The index of the entry.
-        target: The only member that may run the jobs, or None for any member.
+        target: The member for which the jobs are reserved, or None if any member can run them.
         front: Whether the jobs go to the front of the ready queue.
     """
 
@@ -54,7 +54,7 @@ class UncommittedJobs:
             yield from queue
 
     def add(self, replica_count: int, group: UncommittedGroup) -> None:
-        """Append a group of jobs to the queue of groups that wait for `replica_count` replicas."""
+        """Add a group of jobs that must wait until `replica_count` backups have stored the group's log entry."""
         queue = self.queues.get(replica_count)
         if queue is None:
             self.queues[replica_count] = deque([group])
@@ -73,17 +73,17 @@ class UncommittedJobs:
         return True
 
     def replica_counts(self) -> list[int]:
-        """Return the distinct numbers of replicas that jobs are waiting for."""
+        """Return the different replica counts that the waiting jobs need before they can start, such as 1 and 2."""
         return list(self.queues)
 
     def work(self, replica_count: int) -> set[WorkKey]:
-        """Return the task name and definition of each kind of job that waits for `replica_count` replicas."""
+        """Return the (task name, task definition) pairs of the jobs that are waiting for `replica_count` replicas."""
         return {group.header.work_key for group in self.queues.get(replica_count, ())}
 
     def take_committed(self, commit_index: Callable[[int], int]) -> list[UncommittedGroup]:
         """Remove and return the groups of jobs whose log entries are committed.
 
-        `commit_index` takes a number of backups, and returns the last log index that so many backups have stored.
+        `commit_index` is a function that takes a number N, and returns the last log index that N backups have stored.
         """
         committed: list[UncommittedGroup] = []
         for replica_count in [*self.queues]:
@@ -124,7 +124,10 @@ class UncommittedJobs:
         return taken
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Move the jobs that only incarnation `old` may run to incarnation `new`, after that member has rejoined."""
+        """Update the jobs that are reserved for a member after the member has rejoined the cluster.
+
+        The jobs move from the member's `old` incarnation to its `new` incarnation.
+        """
         for group in self:
             if group.target == old:
                 group.target = new

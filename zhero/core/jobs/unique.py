@@ -1,8 +1,10 @@
-"""An index of the live unique jobs of a shard, by their deduplication key (`Header.unique`).
+"""An index of a shard's unfinished jobs by deduplication key (`Header.unique`).
 
-Most keys have one job. A key has several jobs in three cases: a new job must run after the running job
-(`is_sequential`), a new job may replace only a job that has not started, or both sides of a network partition accepted
-a job with that key.
+Most keys have only one job. A key can have several jobs in three cases:
+
+- A new job must run after the job that is running now (`is_sequential`).
+- A new job was meant to replace the existing job, but the existing job had already started.
+- During a network partition, both sides accepted a job with that key.
 """
 
 from __future__ import annotations
@@ -24,13 +26,16 @@ class UniqueJobs:
         self._jobs: dict[bytes, list[tuple[int, JobId]]] = {}  # key -> (enqueue time in ms, job)
 
     def add(self, record: JobRecord) -> None:
-        """Index a job that has become live. A job without a unique key is ignored."""
+        """Add a new or retried job to the index. A job without a deduplication key is ignored."""
         unique = record.header.unique
         if unique is not None:
             insort(self._jobs.setdefault(unique.key, []), (record.enqueued_at_ms, record.job), key=itemgetter(0))
 
     def remove(self, record: JobRecord) -> JobId | None:
-        """Remove a job that is no longer live. Return the next job with the same key if that job is ready, or None."""
+        """Remove a job that has finished or left the shard.
+
+        Return the next job with the same deduplication key if that job is ready. Otherwise return None.
+        """
         unique = record.header.unique
         if unique is None:
             return None
@@ -43,7 +48,7 @@ class UniqueJobs:
         return next_record.job if next_record is not None and next_record.state is JobState.READY else None
 
     def __len__(self) -> int:
-        """Return the number of live jobs that have a unique key."""
+        """Return the number of unfinished jobs that have a deduplication key."""
         return sum(map(len, self._jobs.values()))
 
     def first_live(self, key: bytes) -> JobId | None:
