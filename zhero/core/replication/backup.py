@@ -1,11 +1,12 @@
-"""The backup's side of replication: the replicas that this node stores for other primaries.
+"""Replication as seen by a backup: this node stores replicas of the shards of other primaries.
 
 A primary sends a snapshot in chunks and then every entry, in order, over a reliable connection. A replica is *in sync*
-once the last chunk has arrived. The backup sends at most one ack per shard and loop iteration, which covers all earlier
-entries. If the shard has many stored results, they arrive later, between the entries. When two replicas have the same
-last index, the replica that has all results is preferred for a takeover.
+once the last chunk has arrived. The backup sends at most one ack per shard and loop iteration. Each ack also covers all
+earlier entries. If the shard has many stored results, they arrive later, between the entries. When two replicas have
+the same last index, the replica that has all results is preferred for a takeover.
 
-A replica to which a message cannot be applied has *diverged*. It is dropped, and the primary sends a new snapshot.
+If a message from the primary cannot be applied to a replica, the replica has *diverged*. The backup then drops it, and
+the primary sends a new snapshot.
 
 `primary.py` implements the other side.
 """
@@ -41,11 +42,11 @@ from .log import LocalShards
 REPLICAS_MAX_COUNT = 8
 """Maximum number of replicas that a node keeps for one primary.
 
-A primary has at most two shards. The other replicas are older versions of these shards.
+A primary has at most two shards. Any further replicas belong to older versions of those two shards.
 """
 RESYNC_DELAY_MS = 250
 RESYNC_DELAY_MAX_MS = 60_000
-"""The maximum delay before a backup reports that it had to drop an inconsistent replica.
+"""The longest time that a backup waits before it notifies the primary that it has dropped an inconsistent replica.
 
 The delay starts at `RESYNC_DELAY_MS` and doubles each time. The report makes the primary send a new snapshot, so
 without the delay two incompatible nodes would exchange snapshots continuously.
@@ -125,7 +126,7 @@ class Replicas:
         return replica if replica is not None and replica.is_in_sync else None
 
     def leave(self) -> None:
-        """Notify the primaries of all replicas that this node is about to leave."""
+        """Notify each primary for which this node is a backup that this node is about to leave the cluster."""
         self._is_leaving = True
         self._schedule_all_acks()
 
@@ -140,7 +141,7 @@ class Replicas:
                 self._schedule_ack(shard_id)
 
     def are_needed(self, member_list: MemberList) -> bool:
-        """Return whether a primary that is still a member depends on a replica on this node."""
+        """Return whether any primary in the cluster still needs a replica that this node stores."""
         return any(
             not replica.is_spare and shard_id.primary in member_list for shard_id, replica in self._replicas.items()
         )
@@ -157,9 +158,7 @@ class Replicas:
 
     @property
     def journal_is_late(self) -> bool:
-        """Whether the journal has fallen so far behind that this node acknowledges log entries before they
-        are on disk.
-        """
+        """Whether the journal is so far behind that this node acknowledges log entries before they are on disk."""
         return self._journal_is_late
 
     @journal_is_late.setter
@@ -310,9 +309,9 @@ class Replicas:
                 break
 
     def is_acked(self, shard_id: ShardId, index: int) -> bool:
-        """Return whether this backup can acknowledge the received log entry `index` of a shard.
+        """Return whether this backup has stored log entry `index` of a shard safely enough to acknowledge it.
 
-        With a journal, this is the case once the entry is on disk. Also return True if there is nothing to wait for,
+        If the node has a journal, the entry must be on disk. The result is also True if there is nothing to wait for,
         for example because the replica was dropped.
         """
         replica = self._get_mutable(shard_id) if self.has_journal else None
@@ -355,10 +354,10 @@ class Replicas:
             raise Bug("acknowledgements are waiting to be sent, but `pending_work.acks` is not set")
 
     def expire(self, member_list: MemberList, now_ms: int) -> None:
-        """Remove the expired job results from each replica, and notify the primaries of replicas that had to be
-        dropped.
+        """Remove expired job results from all replicas, and send the notifications about dropped replicas that are due.
 
-        Results expire according to the clock of the replica's primary.
+        A primary is notified when this node has dropped its inconsistent replica. Results expire according to the clock
+        of the replica's primary.
         """
         for shard_id, divergence in list(self._divergences.items()):
             if shard_id.primary not in member_list:

@@ -1,9 +1,9 @@
-"""The replicated log of a shard, and the set of shards of which this node is the primary.
+"""The replicated log of a shard (`ShardLog`), and the shards that this node serves as primary (`LocalShards`).
 
 When the primary appends an entry, the log numbers it and applies it to the shard immediately. The entry is *committed*
-once the requested number of backups (in a small cluster, all other members) have acknowledged it, and the journal has
-it if there is one. Until then, the jobs that it made ready are not dispatched, and replies to callers wait
-(`ShardLog.when_committed`).
+once the requested number of backups have acknowledged it. If the cluster is too small for that, all other members must
+acknowledge it. If the node has a journal, the entry must also be in the journal. Until the commit, the entry's jobs are
+not dispatched, and replies to callers wait (`ShardLog.when_committed`).
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class BackupState:
 
 
 class ShardLog:
-    """A shard on its primary, together with the state of its replication.
+    """A shard that this node serves as primary, together with the replication state of the shard's log.
 
     Attributes:
         is_frozen: Whether the shard must not be changed, because another node may be its primary now.
@@ -129,9 +129,10 @@ class ShardLog:
 
     @property
     def primary(self) -> Incarnation:
-        """The incarnation of the primary, as recorded in the shard's id.
+        """The incarnation of the primary that appears in the shard's id.
 
-        After the node has rejoined, `shard.primary` changes first, and this value changes only when the shard resumes.
+        After this node has rejoined, `shard.primary` has the new incarnation immediately. This property keeps the old
+        incarnation until the node resumes serving the shard.
         """
         return self.id.primary
 
@@ -141,10 +142,10 @@ class ShardLog:
 
     @property
     def term(self) -> int:
-        """The term in the shard's id.
+        """The term number that is part of the shard's id.
 
-        The term of the delayed queue increases with each new owner. The term of a node's own shard increases each time
-        the node hands that shard off.
+        For the delayed queue, the term increases whenever a new leader is elected. For a node's local queue, the term
+        increases whenever the node hands the shard off to another member.
         """
         return self.id.term
 
@@ -200,9 +201,7 @@ class ShardLog:
         return True
 
     def seal(self) -> None:
-        """Prevent more jobs from being added to the last log entry, because the entry is about to be
-        sent or written.
-        """
+        """Stop adding jobs to the last log entry, because that entry is about to be sent or written."""
         self._open_put = None
 
     def enable_journal(self) -> None:
@@ -234,10 +233,10 @@ class ShardLog:
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
     def only_backup(self, replica_count: int) -> Incarnation | None:
-        """Return the shard's only backup, if committing with `replica_count` replicas depends on that backup alone.
+        """Return the shard's backup if there is exactly one, and a commit with `replica_count` replicas needs its ack.
 
-        Otherwise return None. A job can be sent to that backup before the commit, because the job's log entry arrives
-        first.
+        Otherwise return None. The primary can assign a job to that backup without waiting for the commit, because the
+        backup receives the job's log entry before the assignment.
         """
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
@@ -256,7 +255,7 @@ class ShardLog:
             self.add_commit_waiter(replica_count, callback)
 
     def add_commit_waiter(self, replica_count: int, callback: Callable[[], None]) -> None:
-        """Call `callback` later, when all current log entries are committed.
+        """Register `callback` to be called when all current log entries are committed.
 
         Use this instead of `when_committed` if the entries are known to be uncommitted.
         """
@@ -270,7 +269,7 @@ class ShardLog:
         return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index
 
     def release_committed(self) -> bool:
-        """Queue the jobs and run the callbacks that were waiting for log entries which are now committed.
+        """Release the jobs and callbacks that were waiting for a commit, if their log entries are now committed.
 
         Return whether any job or callback was released.
         """
@@ -285,14 +284,14 @@ class ShardLog:
         return has_progressed
 
     def release_all(self) -> None:
-        """Run all callbacks that are waiting for a commit, because another primary now has the whole shard."""
+        """Run all callbacks that are waiting for a commit. Call this after the shard has moved to another primary."""
         for commit_waiters in self.commit_waiters.values():
             while commit_waiters:
                 commit_waiters.popleft()[1]()
 
 
 class LocalShards:
-    """The shards of which this node is the primary.
+    """The shards that this node serves as primary.
 
     These are the node's own shard of jobs and, if the node is the elected leader, the shard of the delayed queue.
 
@@ -345,14 +344,17 @@ class LocalShards:
         return iter(self.logs)
 
     def prepare(self, log: ShardLog) -> None:
-        """Enable the journal for a new shard that receives log entries before it is passed to `activate`."""
+        """Enable journaling for a new shard, if the node has a journal.
+
+        Call this if the shard receives log entries before it is passed to `activate`.
+        """
         if self._has_journal:
             log.enable_journal()
 
     def activate(self, log: ShardLog) -> ShardLog:
         """Start serving the shard `log`, and return it.
 
-        It replaces this node's current shard of the same kind, if any.
+        The new shard replaces this node's current local queue or delayed queue, depending on the shard's kind.
         """
         if log.name == "own":
             self.own = log
@@ -369,18 +371,24 @@ class LocalShards:
         return log
 
     def drop_delayed(self) -> None:
-        """Remove the shard of the delayed queue from this node, because another member now owns that queue."""
+        """Remove the delayed queue from this node, because another member is now the leader that manages this queue."""
         self.delayed, self.logs = None, (self.own,)
 
     def get(self, shard_id: ShardId) -> ShardLog | None:
-        """Return the log of a shard if this node is its primary, even while the shard is suspended for a failover."""
+        """Return the log of a shard that this node serves as primary, or None.
+
+        The log is returned even while changes to the shard are suspended during a failover.
+        """
         for log in self.logs:
             if log.id == shard_id:
                 return log
         return None
 
     def get_active(self, shard_id: ShardId) -> ShardLog | None:
-        """Return the log of a shard if this node is its primary and may change the shard now. Otherwise return None."""
+        """Return the log of a shard if this node is the primary and is allowed to change the shard now.
+
+        Otherwise return None.
+        """
         for log in self.logs:
             if log.id == shard_id:
                 return None if log.is_frozen else log

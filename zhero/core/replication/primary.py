@@ -1,4 +1,4 @@
-"""The primary's side of replication: choosing backups, and sending them snapshots and log entries.
+"""Replication as seen by a primary: choosing backups, and sending snapshots and log entries to the backups.
 
 A new backup receives a snapshot and then every entry, in order, over a reliable connection. Its replica is *in sync*
 once the last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per
@@ -41,19 +41,19 @@ from ..schema.timestamps import earliest
 from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
 
 DEGRADED_REPORT_MS = 30_000
-"""Time for which jobs must be under-replicated before that is reported.
+"""How long jobs must have too few replicas before the node reports the problem.
 
-A rolling deploy may briefly leave one node alone, which needs no warning.
+During a rolling deploy, a node can be the only member for a short time. The delay avoids a warning in that case.
 """
 SLOW_ACK_MS = 1_000
-"""Time without an expected ack after which the primary adds another backup."""
+"""How long the primary waits for an ack from a backup before it adds another backup."""
 SNAPSHOT_CHUNK_FACTOR = 8
 """The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`.
 
 Snapshot chunks are large so that the snapshot finishes quickly, because new jobs wait until it has finished.
 """
 LINK_POLL_MS = 5
-"""Interval at which the primary checks whether the connection to a backup has room for the next snapshot chunk."""
+"""How often the primary checks whether the connection to a backup has room for the next snapshot chunk."""
 
 
 class Replicator:
@@ -61,7 +61,7 @@ class Replicator:
 
     Args:
         link_has_capacity: Returns whether the connection to a member has room for more messages.
-        orphaned_count: Returns the number of jobs without a live primary for which this node is responsible.
+        orphaned_count: Returns the number of jobs in this node's replicas whose primary is gone.
     """
 
     def __init__(
@@ -116,7 +116,10 @@ class Replicator:
     # --- choosing backups ---------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> bool:
-        """Choose backups, send them snapshots and log entries, and release the jobs and replies that are now committed.
+        """Do the pending replication work of all local shards.
+
+        This chooses backups, sends them snapshots and log entries, and releases the jobs and replies whose log entries
+        are now committed.
 
         Returns:
             Whether any job or reply was released.
@@ -170,7 +173,10 @@ class Replicator:
         return max([self._limits.backups, *log.shard.requested_replica_counts])
 
     def _has_slow_backup(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
-        """Return whether a backup's acknowledgement is overdue, and the shard does not have an extra backup yet."""
+        """Return whether the shard needs an extra backup because a current backup is late with its acknowledgement.
+
+        Return False if the shard already has more than `wanted` backups.
+        """
         if not 0 < len(log.backups) <= wanted:
             return False
         for backup in log.backups.values():
@@ -179,7 +185,7 @@ class Replicator:
         return False
 
     def _backups_where(self, log: ShardLog, predicate: Callable[[Member], bool]) -> list[Incarnation]:
-        """Return the backups of a shard whose member satisfies `predicate`."""
+        """Return those backups of a shard for which `predicate(member)` is true."""
         found: list[Incarnation] = []
         for incarnation in log.backups:  # a plain loop, because this runs for every enqueue
             member = self._member_list.get(incarnation)
@@ -212,8 +218,9 @@ class Replicator:
                 missing -= 1
 
     def full_backup_name(self, log: ShardLog) -> str:
-        """Return the name of a backup whose job storage is full and that no member can replace, or else an empty
-        string.
+        """Return the name of a backup that has no space for more jobs and cannot be replaced by another member.
+
+        Return an empty string if there is no such backup.
         """
         full = self._backups_where(log, _is_full)
         if not full or len(log.backups) > min(self._wanted_count(log), log.peer_count):
@@ -223,7 +230,7 @@ class Replicator:
     def _remove_surplus(self, log: ShardLog, wanted: int, now_ms: int) -> None:
         """Remove one backup that the shard no longer needs, as soon as the remaining backups have caught up.
 
-        A backup that is leaving, full or behind is removed first.
+        The primary prefers to remove a backup that is leaving the cluster, has no space, or is missing log entries.
         """
         backups = log.backups
         leaving, full = self._backups_where(log, _is_leaving), self._backups_where(log, _is_full)
@@ -248,8 +255,9 @@ class Replicator:
             self._send_backup_list(log)
 
     def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
-        """Return whether the backup `leaving_member` can leave, because enough remaining backups have all
-        of its data.
+        """Return whether the backup `leaving_member` is no longer needed.
+
+        This is the case if enough other backups have all the data of that backup.
         """
         acked_index = max(0, log.backups[leaving_member].acked_index)
         staying = [member.incarnation for member in self._member_list.peers if not member.is_leaving]
@@ -262,7 +270,7 @@ class Replicator:
         return caught_up >= min(self._wanted_count(log), len(staying))
 
     def _release_leaving(self, log: ShardLog, leaving_member: Incarnation) -> None:
-        """Notify a backup that wants to leave as soon as it is no longer needed.
+        """If a backup that is shutting down is no longer needed, notify that backup that it can leave.
 
         The backup keeps receiving log entries until it has left.
         """
@@ -274,7 +282,8 @@ class Replicator:
     def _is_reachable(self, incarnation: Incarnation, backup: BackupState, now_ms: int) -> bool:
         """Return whether a backup is known to be reachable, even if it is slow.
 
-        An unreachable backup must not be removed, because it could take over the shard from its replica.
+        An unreachable backup must not be removed, because that backup could still use its outdated replica to take the
+        shard over.
         """
         member = self._member_list.get(incarnation)
         has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < SLOW_ACK_MS
@@ -283,8 +292,9 @@ class Replicator:
     def _candidates(self, log: ShardLog) -> list[Member]:
         """Return the other members, ordered by how suitable they are as backups of a shard.
 
-        For the delayed queue, the oldest members come first, because they would become its next owners. For a node's
-        own shard, members on other hosts come first, and rendezvous hashing decides the rest of the order.
+        For the delayed queue, the oldest members come first, because they are next in line to become the leader that
+        manages this queue. For a node's own shard, members on other hosts come first, and rendezvous hashing decides
+        the rest of the order.
         """
         members = self._member_list.peers
         if log.name == "delayed":
@@ -419,7 +429,7 @@ class Replicator:
         log.unsent_entries.clear()
 
     def restart(self, log: ShardLog) -> None:
-        """Forget the backups of a shard after this node has rejoined, so that replication starts from new snapshots."""
+        """Forget the backups of a shard after this node has rejoined, so that each backup gets a new snapshot."""
         log.backups.clear()
         log.snapshots.clear()
         log.seal()
@@ -440,8 +450,9 @@ class Replicator:
         return len(log.shard) if missing > 0 else 0
 
     def report_degraded(self, now_ms: int) -> None:
-        """Emit a `Degraded` event when jobs have had too few replicas for a while, and another when
-        the problem ends.
+        """Emit a `Degraded` event if jobs have had too few replicas for some time.
+
+        Emit another `Degraded` event when the jobs have enough replicas again.
         """
         degraded = self.degraded_count()
         if bool(degraded) is bool(self._reported_degraded):
@@ -456,16 +467,12 @@ class Replicator:
 
     @property
     def is_steady(self) -> bool:
-        """Whether all backups of all local shards are in sync, and no shortage of replicas is being
-        reported or timed.
-        """
+        """Whether replication is healthy: all backups are in sync, and no job is known to have too few replicas."""
         is_reported = not self._reported_degraded and self._degraded_since_ms is None
         return is_reported and not self.is_closed and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
-        """Return whether a shard has enough backups, all of them have a complete replica, and no backup must be
-        replaced.
-        """
+        """Return whether a shard has enough backups, each has a complete replica, and none must be replaced."""
         backups = log.backups
         if (
             len(backups) != min(self._wanted_count(log), log.peer_count)
