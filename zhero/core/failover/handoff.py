@@ -6,8 +6,9 @@ chunks. The successor merges the whole shard or nothing (see `reconcile.py`), an
 The source keeps the shard and its replicas until the successor confirms that the merge is replicated. So if either node
 dies, the other node still has all jobs.
 
-If a large delayed queue moves to a node that is not its owner yet, that node builds the shard separately, one chunk per
-loop iteration. The node starts serving the shard only when the shard is complete, and can discard it until then.
+A large delayed queue can move to a node that is not the elected leader yet. That node builds a new shard for the queue
+in the background, one chunk per loop iteration. The node starts serving the shard only when the shard is complete, and
+can discard it until then.
 
 During a partition, two nodes can both import the shard of a third node: a *duplicate import*. Each import is announced
 to all members, including members that join later, so at least one of the two nodes notices the duplicate. The node with
@@ -45,9 +46,12 @@ from .takeover import Takeover
 
 DUPLICATES_MAX_COUNT = 1_000
 WORKER_WAIT_MS = 1_000
-"""How long a shard handoff waits if the shard has jobs that are assigned to a worker which is not a member yet."""
+"""How long an incoming shard handoff waits for unknown workers to join the cluster.
+
+The wait applies if jobs in the shard are assigned to a worker that is not a member yet.
+"""
 ANNOUNCED_MAX_COUNT = 100
-"""Maximum number of recently imported shards about which this node informs a new member."""
+"""The maximum number of recent shard imports that this node announces to a new member."""
 
 
 @dataclass(slots=True)
@@ -64,11 +68,13 @@ class _OutgoingHandoff:
 
 @dataclass(slots=True)
 class _DuplicateImport:
-    """A record that one shard was imported twice: into this node's own shard, and into `other_shard`.
+    """A record that two nodes have both imported the same shard, which can happen during a network partition.
+
+    This node imported the jobs into its own shard, and the other node imported them into `other_shard`.
 
     Attributes:
-        last_offered_to: The shard to which this node has already tried to hand off its own shard. The attempt is not
-            repeated.
+        last_offered_to: The destination shard of this node's last attempt to resolve the conflict by a handoff. The
+            node does not try the same destination again.
     """
 
     other_shard: ShardId
@@ -109,7 +115,7 @@ class _IncomingHandoff:
         return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica)
 
     def records(self) -> Iterator[JobRecord]:
-        """Yield the `JobRecord` objects of the incoming shard. Waiting jobs in compact byte form are not included."""
+        """Yield the `JobRecord` objects of the incoming shard. Queued jobs that are stored as bytes are skipped."""
         if self.replica is not None:
             return iter(self.replica.records.values())
         return (record for chunk in self.chunks for record in chunk.records)
@@ -126,8 +132,8 @@ class Handoffs:
 
     Args:
         choose_target: Returns the local shard into which an incoming shard is merged, or None to refuse it.
-        prepare_shard: Creates an empty shard for the delayed queue with the given term, without making this node its
-            owner.
+        prepare_shard: Creates an empty shard for the delayed queue with the given term. This does not make this node
+            the elected leader.
         before_freeze: Called with a shard just before this node stops changing the shard in order to hand it off.
         on_handed_off: Called with each shard that a successor has accepted.
         on_failed: Called with each shard whose handoff failed and that this node serves again.
@@ -259,9 +265,10 @@ class Handoffs:
             self._on_failed(handoff.log, now_ms)
 
     def rename_if_moved(self, log: ShardLog) -> None:
-        """Give a local shard a new id if other members believe that the shard has moved elsewhere.
+        """Give a local shard a new id if other members wrongly believe that the shard has moved to another node.
 
-        This happens if the node that took the shard over is gone, so that this node continues to serve the shard.
+        This happens if another node took the shard over and then died or left. This node then continues to serve the
+        shard.
         """
         old_id = log.id
         into = self._assignments.moves.resolve(old_id)
@@ -303,12 +310,12 @@ class Handoffs:
     def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
         """Accept or refuse each incoming handoff whose chunks have all arrived.
 
-        A handoff waits while the local shard that would receive it may not be changed. A node that is leaving refuses
-        all handoffs. This method also resolves the case that two nodes have imported the same shard.
+        A handoff waits while changes to the local destination shard are suspended. A node that is leaving refuses all
+        handoffs. This method also resolves the case that two nodes have imported the same shard.
 
         Args:
-            may_wait: Whether a handoff may also wait for its jobs' workers to become members, or be merged over several
-                loop iterations.
+            may_wait: Whether a handoff is allowed to take longer. If true, a handoff can wait for the workers of its
+                jobs to become members, and can be merged over several loop iterations.
         """
         complete, self._complete, self._check_at_ms = self._complete, [], None
         for sender, shard_id, since_ms in complete:
@@ -334,7 +341,7 @@ class Handoffs:
         self._resolve_duplicates(now_ms)
 
     def _has_unknown_worker(self, shard_id: ShardId) -> bool:
-        """Return whether the incoming shard has a job that is assigned to a worker which is not a member yet.
+        """Return whether a job in the incoming shard is assigned to a worker that this node does not know as a member.
 
         This happens just after a network partition has ended.
         """
@@ -375,8 +382,9 @@ class Handoffs:
         """Return whether to refuse a handoff in order to prevent a deadlock.
 
         Nodes that hand off their shards to each other in a cycle would wait for ever. Both nodes of a two-node cycle
-        can see the cycle. In a longer cycle of leaving nodes, each node sees only its two neighbours. But every cycle
-        contains a node that receives from a lower incarnation, so that node refuses.
+        can detect the cycle. In a longer cycle, each node knows only its two neighbours, so it assumes a cycle if both
+        neighbours are leaving. A node refuses only if its incarnation is higher than the sender's. Every cycle contains
+        such a node, so every cycle is broken.
         """
         handoff = self._outgoing.get(log.id)
         if handoff is None or self._member_list.local.incarnation <= sender:
@@ -433,10 +441,11 @@ class Handoffs:
     # --- duplicate imports --------------------------------------------------------------------------------------------
 
     def announce_imports(self, to: Incarnation) -> None:
-        """Inform a new member which shards this node has imported, and where this node's earlier shards have moved.
+        """Inform a new member about the shards that this node has imported or has moved to other nodes.
 
-        The member may not know this if it has restarted or was on the other side of a network partition. The member may
-        also still follow a former owner of the delayed queue, whose shard was merged into this node's shard.
+        The member can lack this information after a restart or a network partition. For example, the member might still
+        regard a former leader as the primary of the delayed queue, although that leader's shard was merged into this
+        node's shard.
         """
         own, latest = self._shards.own, self._assignments.moves.resolve
         moved_shards = [moved_id for moved_id in self._assignments.moves.destinations if moved_id.name == "own"]
@@ -459,10 +468,10 @@ class Handoffs:
             self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
 
     def detect_duplicate(self, sender: Incarnation, message: ShardMoved) -> bool:
-        """Return whether `message` reports that another node has imported a shard which this node has also imported.
+        """Return whether `message` shows that this node and another node have both imported the same shard.
 
-        If so, start to resolve the conflict. The caller must then leave the assignments of that shard unchanged for
-        now.
+        If so, this method starts to resolve the conflict. The caller must then not change which workers have the jobs
+        of that shard, for now.
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
         latest = self._assignments.moves.resolve(shard_id)
@@ -512,7 +521,11 @@ class Handoffs:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Fail or redirect the handoffs to a member that is gone, and discard the handoffs from that member."""
+        """Update the handoffs after a member has died or left.
+
+        Each handoff to that member fails or is redirected to another member. Each handoff from that member is
+        discarded.
+        """
         current = self._member_list.current_incarnation(incarnation)
         for shard_id, handoff in list(self._outgoing.items()):
             if handoff.successor == incarnation and current is not None:
@@ -528,7 +541,7 @@ class Handoffs:
     def reset_after_rejoin(self, now_ms: int) -> None:
         """Abandon all handoffs after this node has rejoined, because its connections to other members were reset.
 
-        The shards that were being handed off may be changed again.
+        The node is allowed to change the shards that it was handing off again.
         """
         self._incoming.clear()
         self._complete.clear()

@@ -1,13 +1,15 @@
-"""Jobs in doubt: at-most-once jobs that an unreachable primary may or may not have started.
+"""Handling of at-most-once jobs whose primary became unreachable, so that it is unknown whether they started.
+
+Such jobs are *in doubt*.
 
 A primary replicates the assignment of an at-most-once job before the job starts. So after a confirmed crash, the
 backups know which jobs the primary had started. A primary that only became unreachable may still be working on the
 other side of a network partition. Its waiting at-most-once jobs are taken over in the state DOUBTFUL and do not start.
 An operator can resolve them with `zhero retry` or `zhero cancel`.
 
-If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that the
-handoff does not mention finishes as lost. The same happens if the old primary returns and hands off nothing, because it
-gave its shard to another node earlier.
+If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that is
+missing from the handoff gets the status "lost". All these jobs get that status if the old primary returns and hands off
+nothing, because it gave its shard to another node earlier.
 """
 
 from __future__ import annotations
@@ -20,23 +22,23 @@ from ..schema.ids import JobId, NodeId
 from ..schema.values import JobState, Outcome, Status
 
 HANDOFF_WAIT_MS = 30_000
-"""How long to wait for a former primary that is reachable again to hand off its shard.
+"""How long to wait for a former primary to hand off its shard after that node has become reachable again.
 
-After this time, the at-most-once jobs that the former primary may have started are finished as lost.
+After this time, the at-most-once jobs that the former primary might have started get the final status "lost".
 """
 CHECK_INTERVAL_MS = 1_000
 _LOST = Outcome(Status.LOST)
 
 
 def jobs_in_doubt(shard: Shard, node: NodeId) -> list[JobId]:
-    """Return the at-most-once jobs that are blocked because `node`, their former primary, may have started them."""
+    """Return the at-most-once jobs that are blocked because their former primary `node` might have started them."""
     return [job for job, primary in _former_primaries(shard).items() if primary == node]
 
 
 def finish_in_doubt_as_lost(log: ShardLog, node: NodeId, now_ms: int) -> None:
-    """Finish as lost the at-most-once jobs that `node`, their former primary, may have started.
+    """Give the final status "lost" to the at-most-once jobs that their former primary `node` might have started.
 
-    Call this when that node is back and has had its chance to report which jobs it never started.
+    Call this after that node has rejoined and has had time to report which jobs it never started.
     """
     lost = jobs_in_doubt(log.shard, node)
     if lost:
@@ -51,9 +53,10 @@ def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
 
 
 class InDoubtJobs:
-    """Finishes blocked at-most-once jobs as lost if their former primary is back but does not report on them.
+    """The component that ends the wait for at-most-once jobs that an unreachable primary might have started.
 
-    Such a job is *in doubt*: the former primary may have started it while that primary was unreachable.
+    Such jobs are blocked until the former primary reports whether it started them. If that node rejoins but sends no
+    report, the jobs get the final status "lost".
     """
 
     def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
@@ -64,7 +67,7 @@ class InDoubtJobs:
         self.is_idle = True  # no returned primary is being waited for
 
     def process_pending(self, now_ms: int) -> None:
-        """Check whether the former primaries of blocked at-most-once jobs have become members again.
+        """Check whether any former primary that might have started at-most-once jobs has rejoined the cluster.
 
         The check runs at most once per `CHECK_INTERVAL_MS`.
         """

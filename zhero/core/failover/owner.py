@@ -1,13 +1,13 @@
-"""Leader election for the delayed queue, whose shard holds the delayed jobs and the schedules of periodic tasks.
+"""Leader election for the delayed queue. That queue holds the delayed jobs and the schedules of periodic tasks.
 
-The *owner* is the elected leader: the primary of that shard. Each new owner takes a term that is higher than any that
-it has seen, so that members can reject the log entries and assignments of an earlier owner. The next-oldest members are
-the owner's backups. The owner changes in four cases:
+The *owner* is the elected leader: the primary of the delayed queue's shard. Each new owner takes a term that is higher
+than any that it has seen, so that members can reject the log entries and assignments of an earlier owner. The
+next-oldest members are the owner's backups. The owner changes in four cases:
 
 - The owner dies. The backup with the best replica takes over (see `takeover.py`).
 - No replica exists. The oldest member creates an empty delayed queue.
-- Two owners meet, because a partition heals or two clusters merge. The higher term wins, then the lower join number,
-  then the lower incarnation. The loser hands its shard off to the winner.
+- Two owners meet, because a partition heals or two clusters merge. The higher term wins, then the member that joined
+  earlier, then the lower incarnation. The loser hands its shard off to the winner.
 - The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. The first responsive backup takes over. The old owner
   remains a member and keeps its running jobs. Before it changes the shard again, it asks the other members whether it
   is still the owner.
@@ -31,21 +31,21 @@ from .handoff import Handoffs
 from .takeover import Takeover
 
 CLAIM_DELAY_MS = 3_000
-"""How long the delayed queue must be without an owner before the oldest member creates an empty delayed queue.
+"""How long the cluster must be without a leader before the oldest member takes the role with an empty delayed queue.
 
 If a backup has a replica of the queue, that backup takes over sooner.
 """
 SUPERSEDE_AFTER_MS = 5_000
-"""How long the event loop of the delayed queue's owner must be blocked before a backup takes over the queue."""
+"""How long the leader's event loop must be blocked before a backup takes over the delayed queue."""
 VERIFY_AFTER_PAUSE_MS = 4_000
-"""How long the owner of the delayed queue must have stalled before it checks whether a backup has taken over.
+"""How long the leader must have stalled before it checks whether a backup has taken over the delayed queue.
 
 The value is lower than `SUPERSEDE_AFTER_MS` to allow for differences in clocks and heartbeat timing.
 """
 
 
 class Ownership:
-    """Tracks which member is the owner of the delayed queue, and makes this node the owner when necessary.
+    """The component that elects the leader of the cluster, called the *owner*, which manages the delayed queue.
 
     Args:
         moved: For each shard that has been merged into another shard, the id of that other shard.
@@ -82,7 +82,7 @@ class Ownership:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The member that owns the delayed queue, or None if no owner is known."""
+        """The elected leader, which manages the delayed queue, or None if no leader is known."""
         return None if self._delayed_shard_id is None else self._delayed_shard_id.primary
 
     @property
@@ -95,7 +95,7 @@ class Ownership:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the delayed queue has an established owner, so that `process_pending` has nothing to do."""
+        """Whether a leader for the delayed queue is elected and stable, so that `process_pending` has nothing to do."""
         log, current = self._shards.delayed, self._delayed_shard_id
         if current is None or self._needs_announcement:
             return False
@@ -108,7 +108,7 @@ class Ownership:
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare_shard(self, term: int) -> ShardLog:
-        """Create an empty shard for the delayed queue, which this node can fill before it becomes the queue's owner.
+        """Create an empty shard for the delayed queue, so that this node can fill it before becoming the leader.
 
         Other nodes do not see the shard yet.
         """
@@ -117,9 +117,9 @@ class Ownership:
         return log
 
     def become_owner(self, term: int, log: ShardLog | None = None) -> ShardLog:
-        """Make this node the owner of the delayed queue unless it already is, and return the queue's shard.
+        """Make this node the leader that manages the delayed queue, if it is not yet, and return the queue's shard.
 
-        Call `announce_if_new` only after importing the previous owner's data. Otherwise new schedules would be created
+        Call `announce_if_new` only after importing the previous leader's data. Otherwise new schedules would be created
         before the existing ones arrive.
 
         Args:
@@ -135,7 +135,7 @@ class Ownership:
         return self._shards.activate(log)
 
     def announce_if_new(self, now_ms: int) -> None:
-        """If `become_owner` has just made this node the owner of the delayed queue, announce that to all members."""
+        """If `become_owner` has just made this node the leader, announce the new leader to all members."""
         log = self._shards.delayed
         if self._needs_announcement and log is not None:
             self._set_delayed_shard(log.id, now_ms)
@@ -143,14 +143,14 @@ class Ownership:
         self._needs_announcement = False
 
     def announce(self) -> None:
-        """If this node owns the delayed queue, announce that to all members."""
+        """If this node is the leader that manages the delayed queue, announce that to all members."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             for member in self._member_list.others:
                 self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_member_added(self, member: Member) -> None:
-        """If this node owns the delayed queue, announce that to the new member."""
+        """If this node is the leader that manages the delayed queue, announce that to the new member."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
@@ -178,7 +178,7 @@ class Ownership:
             self._set_delayed_shard(shard_id, now_ms)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
-        """Record the new owner of the delayed queue if the queue's shard has been merged into the shard `into`."""
+        """If the delayed queue has moved to the shard `into`, record the primary of that shard as the new leader."""
         if shard_id == self._delayed_shard_id and into.primary in self._member_list:
             self._set_delayed_shard(into, now_ms)
 
@@ -201,7 +201,7 @@ class Ownership:
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
-        """Announce again that this node owns the delayed queue.
+        """Announce again that this node is the leader that manages the delayed queue.
 
         Call this when the node resumes serving the queue after an interruption, or when the queue's shard has a new id.
         """
@@ -226,7 +226,7 @@ class Ownership:
                 self._set_delayed_shard(min(owned, key=self._rank), now_ms)
 
     def relinquish(self, now_ms: int) -> None:
-        """Record that this node no longer owns the delayed queue, because it has handed the queue off."""
+        """Record that this node is no longer the leader, because it has handed the delayed queue to another member."""
         if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.local.incarnation:
             self._delayed_shard_id = None
             self._ownerless_since_ms = now_ms
@@ -234,10 +234,11 @@ class Ownership:
     # --- election -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, takeover: Takeover, transfer: Handoffs, replicas: Replicas, now_ms: int) -> None:
-        """Advance the election of the delayed queue's owner.
+        """Advance the election of the leader that manages the delayed queue.
 
-        This node claims the queue if it has no owner, hands the queue off if another owner has precedence, or takes the
-        queue over if the owner's event loop is blocked.
+        If there is no leader, this node can become the leader. If there are two leaders and the other one has
+        precedence, this node hands the queue off. If the leader's event loop is blocked, this node can take the queue
+        over.
         """
         local, log = self._member_list.local, self._shards.delayed
         self._pending_claim_at_ms = None
@@ -293,5 +294,5 @@ class Ownership:
         return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which this node may claim a delayed queue that has no owner, or None."""
+        """Return the time at which this node can make itself the leader because the cluster has none, or None."""
         return self._pending_claim_at_ms

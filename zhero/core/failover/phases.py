@@ -1,4 +1,4 @@
-"""The phases of a shard as one node sees it, and the legal transitions between them.
+"""The failover phases that a shard goes through on one node, and the legal transitions between these phases.
 
 A shard has one primary. On each node it is in exactly one phase, and `TRANSITIONS` lists which phase may follow which.
 The protocols in `rejoin.py`, `takeover.py` and `handoff.py` make the transitions, and `Placement.phases` derives the
@@ -29,7 +29,7 @@ HISTORY_MAX_COUNT = 12
 
 
 class Phase(Enum):
-    """The failover state of a shard on one node, such as serving it, replicating it or taking it over."""
+    """The failover state of a shard on one node. For example, the node serves, replicates or takes over the shard."""
 
     ABSENT = "absent"  # this node does not know the shard
     # This node is or was the primary.
@@ -57,7 +57,8 @@ P = Phase
 _TAKEOVER_PHASES = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
 """The phases of a shard during a takeover.
 
-They can follow any replica phase, because a replica can arrive and lose its primary within one loop iteration.
+These phases can follow any phase in which the node has a replica. The reason is that a node can receive a replica and
+learn of the primary's death within one loop iteration.
 """
 _TAKEOVER_EXITS = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
 """The phases that a shard can enter when its takeover ends early.

@@ -4,7 +4,7 @@
 - `takeover.py` takes over the shard of a dead primary from a replica.
 - `handoff.py` moves a shard from a live primary to a successor.
 - `rejoin.py` checks whether a node that was away is still the primary of its shards.
-- `owner.py` elects the owner of the delayed queue.
+- `owner.py` elects the leader (the *owner*) that manages the delayed queue.
 
 This module sets the order in which the protocols run. It also handles the events that concern several of them: a member
 departs, this node rejoins, or a shard moves.
@@ -52,7 +52,7 @@ class Placement:
     """Runs the failover protocols of one node.
 
     Args:
-        on_owner_changed: Called when this node or another member has become the owner of the delayed queue.
+        on_owner_changed: Called when this node or another member has become the leader that manages the delayed queue.
         on_handed_off: Called with each local shard that a successor has accepted.
         on_resumed: Called with a local shard when this node starts serving the shard again after an interruption.
     """
@@ -128,11 +128,11 @@ class Placement:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_joined(self, now_ms: int) -> None:
-        """Start the election of the delayed queue's owner after this node has become a member."""
+        """Start the leader election after this node has joined the cluster."""
         self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
 
     def handle_member_added(self, member: Member) -> None:
-        """Inform a new member about the owner of the delayed queue, and about shards that have moved between nodes."""
+        """Inform a new member about the elected leader, and about the shards that have moved between nodes."""
         self.ownership.handle_member_added(member)
         self.handoffs.announce_imports(member.incarnation)
 
@@ -172,7 +172,8 @@ class Placement:
         """Adjust the failover protocols after this process was suspended or stalled for `paused_ms`.
 
         Returns:
-            Whether this node owned the delayed queue and now checks that no backup has taken the queue over.
+            True if this node was the leader, and has started to check whether a backup has taken over the delayed
+            queue.
         """
         self._queries.extend_after_pause(paused_ms, now_ms)
         if paused_ms < VERIFY_AFTER_PAUSE_MS or not self.ownership.is_local:
@@ -225,10 +226,10 @@ class Placement:
             self.handoffs.handle_chunk(sender, message, now_ms)
 
     def _choose_target(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
-        """Return the local shard into which an incoming shard must be merged, or None to refuse the handoff.
+        """Return the local shard that must receive the jobs of an incoming shard, or None to refuse the handoff.
 
         Args:
-            prepared: A partly built shard for the delayed queue. It is used if this node does not own that queue yet.
+            prepared: A partly built shard for the delayed queue. It is used if this node is not the leader yet.
         """
         if shard_id.name == "own":
             return self._shards.own
@@ -271,7 +272,9 @@ class Placement:
         self._in_doubt.process_pending(now_ms)
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return a pair (waiting node, awaited node) for each shard that cannot resume until another node acts.
+        """Return which nodes are waiting for which other nodes, as (waiting node, awaited node) pairs.
+
+        There is one pair for each shard that cannot be served until another node acts.
 
         A cycle in these pairs would be a deadlock.
         """

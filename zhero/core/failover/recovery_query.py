@@ -1,7 +1,7 @@
-"""The recovery query: before a shard gets a new primary, ask each member which jobs of the shard are assigned to it.
+"""The query that precedes a failover: ask each member which jobs of the shard it is working on.
 
-A member that has replied ignores the old primary from then on. It keeps its assignments for the new primary, until the
-querying node abandons the takeover or dies.
+A member that has replied ignores the old primary from then on. The member keeps its assigned jobs for the new primary.
+It stops doing so if the querying node abandons the takeover or dies.
 
 The query waits for each member until it replies, departs or times out. A reply that arrives after the timeout is
 handled separately. There is at most one query per shard.
@@ -20,22 +20,22 @@ from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
 
 SLOW_MEMBER_TIMEOUT_MS = 1_000
-"""How long a failover waits for the reply of a member whose event loop is blocked, or that is suspected to be dead."""
+"""How long a failover waits for a reply from a member that has a blocked event loop or is suspected to be dead."""
 QUERY_TIMEOUT_MS = 10_000
-"""How long a failover waits for a healthy member to report which of the shard's jobs it has."""
+"""How long a failover waits for a healthy member to report which jobs of the shard it is working on."""
 
 
 @dataclass(slots=True)
 class RecoveryQuery:
-    """The state of a request that asks all members which jobs of one shard are assigned to them.
+    """The state of one query that asks every member which jobs of a shard it is working on.
 
     Attributes:
         awaiting: The members that have not finished replying.
         assignments: For each member that has replied, the jobs of the shard that are assigned to that member.
-        moved_into: The shard into which the queried shard has already been merged, or None. The value equals `shard_id`
-            if another node has a copy of the shard that takes precedence.
-        is_successor_rejoining: Whether the queried shard was merged into another shard whose primary has rejoined, and
-            does not know yet whether it is still that shard's primary.
+        moved_into: The shard that has already taken over the queried shard, or None. The value equals `shard_id` if
+            another node has a copy of the shard that takes precedence.
+        is_successor_rejoining: Whether the primary of `moved_into` has just rejoined, and is still checking whether it
+            keeps that shard.
     """
 
     shard_id: ShardId
@@ -52,9 +52,9 @@ class RecoveryQuery:
 
 
 class RecoveryQueries:
-    """Asks all members which jobs of a shard are assigned to them, and collects the replies.
+    """The component that asks every member which jobs of a shard it is working on, and collects the replies.
 
-    This precedes a failover.
+    A node sends such a query before it becomes the primary of the shard.
     """
 
     def __init__(self, member_list: MemberList, assignments: Assignments, outbox: Outbox) -> None:
@@ -73,12 +73,13 @@ class RecoveryQueries:
         now_ms: int,
         next_index: int = 0,
     ) -> None:
-        """Ask all members which jobs of a shard are assigned to them. This replaces any earlier query for the shard.
+        """Ask every member which jobs of a shard it is working on. This replaces any earlier query for the shard.
 
         Args:
             on_done: Called once, when every member has replied, departed or timed out.
             on_late_reply: Called for each member that replies after `on_done`.
-            next_index: The index after the last entry that this node has of the shard. See `QueryAssignments`.
+            next_index: The index of the first log entry of the shard that this node does not have. See
+                `QueryAssignments`.
         """
         self.cancel(shard_id)
         self._last_ref += 1
@@ -125,7 +126,7 @@ class RecoveryQueries:
             query.on_late_reply(query, sender, now_ms)
 
     def process_pending(self, now_ms: int) -> None:
-        """Complete the queries for which every member has replied, departed or timed out."""
+        """Complete each query that is no longer waiting, because all members have replied, departed or timed out."""
         self._check_at_ms = None
         for ref, query in list(self._queries.items()):
             for incarnation in [incarnation for incarnation in query.awaiting if incarnation not in self._member_list]:
@@ -166,5 +167,5 @@ class RecoveryQueries:
         self._queries.clear()
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which the wait for a member's reply next times out, or None."""
+        """Return the next time at which a query stops waiting for a member's reply, or None."""
         return self._check_at_ms

@@ -11,8 +11,8 @@ shard (see `recovery_query.py`). The result decides what follows:
 
 A restarted primary answers queries about its own shards, and does not wait for the shards of other nodes.
 
-If the event loop of the delayed queue's owner was blocked, that node verifies the queue's shard in the same way,
-although the node was never declared dead. If no backup has taken over, the shard keeps its id and its replicas.
+The elected leader runs the same check for the delayed queue after its event loop was blocked, even though it was never
+declared dead. If no backup has taken over, the shard keeps its id and its replicas.
 """
 
 from __future__ import annotations
@@ -40,14 +40,17 @@ from .takeover import Takeover
 
 QUERY_RETRY_MS = 250
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000
-"""How long to wait for a restarted node that had taken over one of this node's shards.
+"""How long this node waits for another node that took over one of this node's shards and then restarted.
 
-After this time, this node informs all members of that takeover, in case the other node's journal has lost it.
+The other node's journal might have lost the record of that takeover. So after this time, this node announces the
+takeover to all members.
 """
 
 
 class Rejoin:
-    """Checks whether this node is still the primary of its shards, and then resumes each shard or hands it off.
+    """The component that checks whether this node is still the primary of its shards after an absence.
+
+    Depending on the result, the node resumes serving each shard or hands the shard off to its new primary.
 
     Args:
         before_freeze: Called with a shard just before the node stops changing it for the check. It is not called for
@@ -91,11 +94,14 @@ class Rejoin:
         self.is_takeover_imminent = False  # another node is trying to take over a shard from the journal
 
     def is_verifying(self, shard_id: ShardId) -> bool:
-        """Return whether this node has suspended the shard while it checks whether it is still the shard's primary."""
+        """Return whether this node is checking that it is still the shard's primary.
+
+        The shard is not changed during that check.
+        """
         return shard_id in self._verifying
 
     def start_after_rejoin(self, now_ms: int) -> None:
-        """Check whether this node is still the primary of its shards, after it has rejoined under a new incarnation.
+        """After this node has rejoined the cluster, check whether it is still the primary of its shards.
 
         The shards are not changed until the other members have replied.
         """
@@ -122,7 +128,7 @@ class Rejoin:
             self._freeze_and_verify(log, now_ms)
 
     def verify_ownership(self, now_ms: int) -> None:
-        """Check whether this node still owns the delayed queue after its event loop stalled.
+        """After a stall of the event loop, check whether this node is still the leader that manages the delayed queue.
 
         A backup may have taken over meanwhile, so the queue is not changed until the other members have replied.
         """
@@ -138,7 +144,7 @@ class Rejoin:
         self.process_pending(now_ms)
 
     def process_pending(self, now_ms: int) -> None:
-        """Ask the other members whether they have taken over this node's suspended shards, if a query is due.
+        """Send the queries that are due. They ask whether another member has taken over a shard of this node.
 
         With `partition="majority"`, the queries wait until this node can reach a majority.
         """
@@ -213,21 +219,22 @@ class Rejoin:
             self._takeover.start_waiting_import(successor, now_ms)
 
     def _durable_index(self, shard_id: ShardId) -> int:
-        """Return the last log index of a local shard that is safely stored, or 0 if no index is.
+        """Return the index of the last log entry of a local shard that is safely stored, or 0 if there is none.
 
-        If the shard was restored from a backup's replica, return 0 until the journal has all of it. This makes the
-        backups keep their replicas.
+        If the shard was restored from a backup's replica, return 0 until the whole shard is in the journal. The value 0
+        makes the backups keep their replicas.
         """
         written = self._verifying[shard_id].journaled_index if shard_id in self._verifying else None
         is_written = written is None or written >= self._restored_indexes.get(shard_id, 0)
         return self.last_indexes[shard_id] if is_written else 0
 
     def claim_shard(self, sender: Incarnation, message: QueryAssignments) -> bool:
-        """Return whether this restarted node keeps the shard that `sender` wants to take over.
+        """Return whether this restarted node keeps a shard, instead of letting `sender` take the shard over.
 
-        The node keeps a shard from before its restart if it has every log entry that the sender has. It replies so even
-        while it is still waiting for former members, because the sender does not wait for those members. Otherwise the
-        sender could take over from a shorter replica (seed 7100012).
+        The node keeps a shard from before its restart if the node has every log entry that the sender has. The node
+        gives this answer even while it is still waiting for its former peers to return, because the sender does not
+        wait for those peers. Without the answer, the sender could take over with a replica that lacks entries
+        (simulation seed 7100012).
         """
         local, shard_id = self._member_list.local.incarnation, self._assignments.moves.resolve(message.shard_id)
         if shard_id not in self.last_indexes or shard_id.primary.boot == local.boot or sender.node == local.node:
@@ -267,13 +274,11 @@ class Rejoin:
         self._freeze_and_verify(log, now_ms)
 
     def next_shard_id(self, shard_id: ShardId) -> ShardId:
-        """Return the id that a shard from before this node's restart or rejoin will have once the node
-        serves it again.
-        """
+        """Return the new id that a shard gets when this node resumes serving it after a restart or a rejoin."""
         return ShardId(shard_id.name, self._member_list.local.incarnation, shard_id.term + (shard_id.name == "delayed"))
 
     def _forget_indexes(self, shard_id: ShardId) -> None:
-        """Drop the log indexes that were saved for a shard while this node checked whether it is still the primary."""
+        """Forget the log indexes that this node saved in order to check whether it is still the shard's primary."""
         self._restored_indexes.pop(shard_id, None)
         del self.last_indexes[shard_id]
 
@@ -288,8 +293,9 @@ class Rejoin:
         return destination == query.moved_into and (destination == query.shard_id or is_later)
 
     def awaited_nodes(self) -> list[NodeId]:
-        """Return the nodes for which this node is waiting: each took over one of its shards, and
-        has since restarted.
+        """Return the nodes that this node is waiting for.
+
+        Each of these nodes took over a shard of this node, and has restarted since.
         """
         return [
             successor.primary.node
@@ -298,9 +304,9 @@ class Rejoin:
         ]
 
     def _rejoining_successor(self, successor: ShardId | None) -> ShardId | None:
-        """Return `successor` if its primary is a member again, but under a new incarnation. Otherwise return None.
+        """Return the shard id `successor` if that shard's primary has rejoined with a new incarnation, or else None.
 
-        `successor` is the shard into which one of this node's shards was merged.
+        `successor` is the shard that has taken over the jobs of one of this node's shards.
         """
         if (
             successor is None
@@ -311,12 +317,14 @@ class Rejoin:
         return successor
 
     def _should_wait_for(self, successor: ShardId, destination: ShardId) -> bool:
-        """Return whether to wait for the restarted node that took over this node's shard, merging it into `successor`.
+        """Return whether to wait for another node that took over this node's shard and then restarted.
 
-        The wait lasts until that node has resumed `successor` or handed it off. To avoid a deadlock, this node does not
-        wait if the other node is waiting for this node. That happens in two cases: this node is about to take over
-        `successor` from a better replica, or the two nodes took over each other's shards and this node has the higher
-        id.
+        The other node merged the jobs into its shard `successor`. The wait lasts until that node has resumed
+        `successor` or handed it off. To avoid a deadlock, this node does not wait if the other node is waiting for this
+        node. That happens in two cases:
+
+        - This node is about to take over `successor`, because this node has a better replica.
+        - The two nodes took over each other's shards, and this node has the higher node id.
         """
         local = self._member_list.local.incarnation.node
         is_mutual = destination.primary.node == local
@@ -360,5 +368,5 @@ class Rejoin:
             self._forget_indexes(log.id)
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which this node next asks the members again about one of its shards, or None."""
+        """Return the next time at which this node repeats a query about one of its shards, or None."""
         return min(self._retry_at_ms.values(), default=None) if self._majority.has_lease else None

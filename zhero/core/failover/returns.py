@@ -1,4 +1,4 @@
-"""Returning a replica to a restarted primary whose journal has lost its last entries.
+"""Sending a replica back to a restarted primary whose journal has lost its last entries.
 
 After a power failure, a backup can have more entries than the primary's journal. The backup does not take the shard
 over in that case: two restarted primaries could then wait for each other's takeover for ever (seeds 900022 and
@@ -29,8 +29,9 @@ def send_shard(
 ) -> None:
     """Send a whole shard to another member in chunks.
 
-    The receiver is either the shard's next primary, or its restarted primary whose journal is incomplete. Only in the
-    second case, `last_index` is set to the index of the replica's last log entry.
+    There are two uses. In a handoff, the receiver is the shard's next primary. After a restart, a backup sends its
+    replica to the primary, whose journal is incomplete. The backup then sets `last_index` to the index of the replica's
+    last log entry.
     """
     for chunk in export_all(shard):
         outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, last_index), CHUNK_ESTIMATE_BYTES)
@@ -39,7 +40,7 @@ def send_shard(
 
 @dataclass(slots=True)
 class ReturnedShard:
-    """A complete replica that a backup has sent back to its restarted primary, with the index of its last log entry."""
+    """A complete replica that a backup has sent to its restarted primary, and the index of the replica's last entry."""
 
     last_index: int
     chunks: list[Chunk]
@@ -81,8 +82,9 @@ class ReturnedShards:
             self._complete[shard_id] = ReturnedShard(message.last_index, chunks)
 
     def pop(self, shard_id: ShardId | None) -> ReturnedShard | None:
-        """Remove and return the replica of a shard that a backup has sent back, or None if no complete replica has
-        arrived.
+        """Remove and return the replica that a backup has sent back for `shard_id`.
+
+        Return None if no complete replica has arrived.
         """
         return None if shard_id is None else self._complete.pop(shard_id, None)
 
