@@ -2,8 +2,8 @@
 
 The standard decorator generates and compiles several methods for each class. With about 200 classes, that took most of
 the import time. This version shares one generic implementation of every method except `__init__`. It compiles
-`__init__` when the first instance is created, and builds the field metadata when it is first requested. A typical
-process never needs either for most classes.
+`__init__` when the first instance is created, and builds the field metadata when it is first requested. For most
+classes, a typical process needs neither `__init__` nor the metadata.
 
 Type checkers see the standard decorator, and `fields`, `replace` and `is_dataclass` work as usual. Only frozen
 instances are hashable. Base classes, `__post_init__`, `init=False` and `kw_only` are not supported.
@@ -45,7 +45,10 @@ else:
         return decorate
 
     class _LazyFields:
-        """A descriptor that replaces `__dataclass_fields__` until first use, and that provides the lazy `__init__`."""
+        """A descriptor that builds a class's `__dataclass_fields__` on first use.
+
+        The descriptor also provides the lazy `__init__`.
+        """
 
         __slots__ = ("_defaults", "_frozen", "kind")
 
@@ -72,7 +75,7 @@ else:
     def _compile_init(cls, declared, frozen):
         """Compile the `__init__` of a class. `declared` maps field names to their defaults or `field(...)` objects.
 
-        Compile time grows with the length of the source, so defaults and annotations are attached afterwards.
+        Defaults and annotations are attached after compilation, because shorter source code compiles faster.
         """
         scope = {"__name__": cls.__module__, "__unset": _UNSET}
         lines, defaults = [], []

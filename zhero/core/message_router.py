@@ -91,7 +91,7 @@ class MessageRouter:
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message that concerns membership or failover, and make the engine run all components afterwards.
 
-        So the handler does not need to know which components the message affects.
+        Because all components run, the handler does not need to know which components the message affects.
         """
         self._pending_work.cluster = True
         handler(sender, message, now_ms)

@@ -3,16 +3,16 @@
 The node rebuilds each shard from its last compaction and the entries after it. The jobs that the old process was
 running count as interrupted.
 
-The node does not change the shards of which it was the primary yet (they are *frozen*), because another member may have
-taken them over. The node waits until its former peers are back, `solo_after` has passed, or a member is about to take a
-shard over. The node then asks the members about its shards (`failover/rejoin.py`). It resumes a shard that no member
-has taken over, and otherwise hands its state to the new primary. A node that was alone resumes immediately.
+At first, the node does not change its own restored shards (they are *frozen*), because another member might have taken
+them over. The node waits until its former peers are back, `solo_after` has passed, or a member is about to take a shard
+over. The node then asks the members about its shards (`failover/rejoin.py`). It resumes a shard that no member has
+taken over, and otherwise hands its state to the new primary. A node that was alone resumes immediately.
 
 A recovered replica is dropped if its primary is alive or comes back, because that primary creates a new replica.
 Otherwise the backups take over from their replicas, as after any death.
 
-A damaged journal yields only out-of-sync replicas (last index 0) under a new node id, so that any replica on another
-member is preferred.
+If the journal is damaged, the node starts with a new node id and treats all recovered data as replicas with a last
+index of 0. Any replica on another member is then preferred.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from .schema.members import ShardId
 class Recovery:
     """Restores this node's shards and replicas from its journal after a restart.
 
-    The state of this component is bounded by the number of shards in the journal.
+    The memory use of this component is proportional to the number of shards in the journal.
     """
 
     def __init__(
@@ -129,8 +129,9 @@ class Recovery:
 
     @property
     def has_frozen_shards(self) -> bool:
-        """Whether this node has restored shards from its journal, and has not yet asked whether a member took them
-        over.
+        """Whether this node has restored shards from its journal that it cannot serve yet.
+
+        The node must first ask whether another member has taken these shards over.
         """
         return self._has_frozen_shards
 
@@ -189,9 +190,10 @@ class Recovery:
         return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.awaits_previous_owner
 
     def handle_shard_moved(self, log: ShardLog) -> None:
-        """Update the record of moved shards after a shard that was restored from the journal has been handed off.
+        """Update the table of moved shards after this node has handed off a shard that it restored from its journal.
 
-        Every shard that had been merged into that shard now belongs to the same new primary.
+        Other shards might have been merged into that shard earlier. The table now maps these shards to the new primary
+        too.
         """
         into = self._assignments.moves.destinations.get(log.id)
         if into is not None and log.primary != self._member_list.local.incarnation:
@@ -205,14 +207,15 @@ class Recovery:
 
 
 def _imported_sources(segment: StoredSegment) -> list[ShardId]:
-    """Return the ids of the shards that were merged into the shard that the journal stores in `segment`."""
+    """Return the ids of all shards that were merged into the stored shard `segment`."""
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
 
 def _count_frozen_entries(segment: StoredSegment) -> int:
-    """Count the log entries from earlier restarts that ended before the node had resumed the shard.
+    """Count the log entries that this node wrote during earlier restarts without ever serving the shard again.
 
-    These entries were never replicated, so they must not count when the log is compared with a replica.
+    Each restart appends one entry. If the process stops again before it resumes the shard, that entry is never
+    replicated. Such entries must not count when the log is compared with a replica.
     """
     return sum(
         isinstance(entry, PrimaryRejoined) and entry.primary > segment.shard_id.primary for entry in segment.entries
