@@ -5,6 +5,7 @@ The schema is generated from the types and the docstring of `Settings`, and from
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -65,8 +66,9 @@ def _descriptions() -> dict[str, str]:
 
     The result is empty under `python -OO`, which removes docstrings.
     """
-    _, _, attributes = (Settings.__doc__ or "").partition("Attributes:\n")
+    # Python 3.13 removes the indentation of docstrings, and earlier versions keep it.
+    _, _, attributes = inspect.cleandoc(Settings.__doc__ or "").partition("Attributes:\n")
     descriptions: dict[str, str] = {}
-    for name, text in re.findall(r"^ {8}(\w+): (.*(?:\n {12}.*)*)", attributes, re.M):
+    for name, text in re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", attributes, re.M):
         descriptions[name] = " ".join(text.split())
     return descriptions
