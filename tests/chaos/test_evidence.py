@@ -42,7 +42,7 @@ def test_logs_are_removed_after_a_successful_trial(tmp_path: Path, monkeypatch: 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_exception_without_message_is_printed_with_traceback(
+def test_exception_with_an_empty_message_is_printed_with_its_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def hangs() -> None:

@@ -25,7 +25,7 @@ def test_codecs_raise_only_documented_errors_on_generated_frames() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_false_messages_from_a_member_do_not_crash_any_engine(seed: int) -> None:
+def test_no_engine_crashes_when_a_malicious_member_sends_false_messages(seed: int) -> None:
     assert byzantine.run_byzantine_member(seed, ROUNDS) > ROUNDS
 
 

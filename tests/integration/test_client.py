@@ -296,7 +296,7 @@ def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-def test_client_withdraws_its_request_when_waiting_for_a_result_times_out(own_runtime_dir: Path) -> None:
+def test_client_cancels_its_result_request_when_the_wait_times_out(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
@@ -544,7 +544,7 @@ def test_closing_the_client_fails_calls_that_wait_for_a_result(own_runtime_dir: 
     run_with_timeout(work())
 
 
-def test_client_treats_a_node_restarted_at_the_same_endpoint_as_new(
+def test_client_repeats_the_handshake_when_its_node_restarts_at_the_same_endpoint(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
@@ -764,7 +764,7 @@ def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) 
     run_with_timeout(work())
 
 
-def test_closing_the_client_waits_until_a_partly_refused_batch_is_resolved(own_runtime_dir: Path) -> None:
+def test_client_closes_only_after_every_call_in_a_partly_refused_batch_is_answered(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
             async with Client(CLUSTER) as client:
@@ -776,7 +776,7 @@ def test_closing_the_client_waits_until_a_partly_refused_batch_is_resolved(own_r
     run_with_timeout(work())
 
 
-def test_calls_to_enqueue_soon_are_sent_in_order_in_few_frames(own_runtime_dir: Path) -> None:
+def test_enqueue_soon_calls_keep_their_order_and_are_batched_into_few_frames(own_runtime_dir: Path) -> None:
     async def work() -> None:
         calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
         async with manual_node(own_runtime_dir) as node:

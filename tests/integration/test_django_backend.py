@@ -121,7 +121,7 @@ else:
     run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
 
 
-def test_id_of_a_duplicate_enqueued_on_commit_refers_to_the_original_job(project):
+def test_duplicate_enqueued_on_commit_gets_the_id_of_the_existing_job(project):
     program = """
 from django.db import transaction
 @task(unique="order", backend="after")
@@ -190,7 +190,7 @@ def enqueue_in_child():
 
 
 @pytest.mark.parametrize("server", ["manage.py zhero", "-m gunicorn -b unix:web.sock wsgi"])
-def test_forked_child_is_a_client_and_can_be_terminated(project, server):
+def test_process_forked_by_a_task_acts_as_a_client_and_exits_on_sigterm(project, server):
     with (project / "shop" / "tasks.py").open("a") as file:
         file.write(FORKING_TASK)
     with (project / "wsgi.py").open("a") as file:
@@ -223,7 +223,7 @@ def count():
 
 @pytest.mark.usefixtures("zhero_inline")
 @pytest.mark.parametrize("alias", ["default", "after"])
-def test_count(alias):
+def test_task_sees_rows_of_the_test_transaction(alias):
     class Case(TestCase):
         def runTest(self):
             User.objects.create(username="ann")
@@ -235,7 +235,7 @@ def test_count(alias):
     import unittest
     unittest.TestSuite([Case()]).debug()
 
-def test_enqueued(zhero_enqueued):
+def test_enqueued_fixture_lists_the_arguments_of_django_tasks(zhero_enqueued):
     from shop.tasks import add
     assert zhero_enqueued(add) == []
     add.enqueue(17)

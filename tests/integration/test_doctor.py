@@ -187,7 +187,7 @@ def test_handshake_includes_the_current_time_of_the_node() -> None:
     assert abs(asyncio.run(ahead_ms())) < PATIENCE_S * 1000
 
 
-def test_doctor_reports_differing_member_lists_as_a_problem(
+def test_doctor_reports_a_problem_when_nodes_have_different_member_lists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     """The two nodes share a cluster and a host, but each has its own runtime directory."""

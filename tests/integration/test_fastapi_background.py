@@ -119,7 +119,7 @@ def test_jobs_are_enqueued_even_if_fastapi_provides_no_exit_stack(client, monkey
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
 
 
-def test_wrapped_task_is_rejected_because_workers_would_skip_the_wrapper(client):
+def test_wrapper_around_a_task_is_rejected_because_workers_would_not_call_the_wrapper(client):
     assert "different object" in client.post("/v2/function/wrapped").json()
     assert client.post("/v2/function/decorated").json() == "accepted"
 

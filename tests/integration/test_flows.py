@@ -154,7 +154,7 @@ async def test_steps_obey_options_and_limits_of_their_tasks() -> None:
         assert await job.result(TIMEOUT_S) == RUNS[-1] == "A".upper()
 
 
-async def test_step_of_a_paused_task_waits() -> None:
+async def test_workflow_step_does_not_start_while_its_task_is_paused() -> None:
     async with TestNode(TASKS) as node:
         await node.pause("upper")
         flow = zhero.Flow("paused")

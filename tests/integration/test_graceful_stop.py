@@ -74,7 +74,7 @@ async def test_interrupted_job_resumes_after_any_number_of_restarts(on_cancel, t
         assert await last.result(job.id, 20) == 5
 
 
-async def test_old_node_accepts_an_argument_that_only_a_newer_member_supports():
+async def test_node_with_old_code_accepts_a_job_that_only_upgraded_nodes_can_run():
     @zhero.task(name="send")
     async def old_send(to: str) -> str:
         return "old"

@@ -157,7 +157,7 @@ def test_generated_id_is_required_when_two_tasks_share_a_custom_id(id_hub: zhero
     assert not id_hub.all_jobs_sync()
 
 
-def test_enqueue_soon_sets_the_existed_flag_once_the_job_is_accepted(node: zhero.Node) -> None:
+def test_job_from_enqueue_soon_reports_whether_it_already_existed_once_it_is_accepted(node: zhero.Node) -> None:
     for existed in (False, True):
         job = add.options(id="sum").on(node).enqueue_soon(1, 2)
         job.wait_accepted(TIMEOUT_S)

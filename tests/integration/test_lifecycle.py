@@ -348,7 +348,7 @@ def test_start_fails_cleanly_if_no_thread_can_be_started(monkeypatch: pytest.Mon
     node.stop()
 
 
-def test_explicit_data_dir_is_used_directly_even_if_it_resembles_the_default(tmp_path: Path) -> None:
+def test_explicit_data_dir_gets_no_numbered_subdirectory_even_if_it_matches_the_default(tmp_path: Path) -> None:
     folder = tmp_path / ".zhero" / "shop"
     with started(add, cluster="shop", data_dir=folder):
         assert (folder / "journal.sqlite").exists()
@@ -518,7 +518,7 @@ def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path
     until(lambda: descriptors() <= before + 5)
 
 
-def test_job_cancelled_with_the_loop_runs_again_after_restart(tmp_path) -> None:
+def test_job_cancelled_at_event_loop_shutdown_runs_again_after_a_restart(tmp_path) -> None:
     attempts = []
 
     @zhero.task

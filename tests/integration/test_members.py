@@ -278,7 +278,7 @@ def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
     asyncio.run(main())
 
 
-def test_unresponsive_process_in_the_runtime_directory_does_not_prevent_joining(own_runtime_dir: Path) -> None:
+def test_nodes_form_a_cluster_although_a_registered_local_process_does_not_respond(own_runtime_dir: Path) -> None:
     async def main() -> None:
         with socket.socket() as mute:
             mute.bind(("127.0.0.1", 0))
@@ -366,7 +366,7 @@ def test_all_members_detect_killed_process() -> None:
     asyncio.run(main())
 
 
-def test_only_surviving_node_detects_a_kill_when_its_connection_is_refused() -> None:
+def test_last_node_declares_a_killed_peer_dead_when_the_connection_is_refused() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             events = one.events()

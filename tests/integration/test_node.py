@@ -184,7 +184,7 @@ def test_enqueue_returns_before_the_job_starts() -> None:
     asyncio.run(main())
 
 
-def test_busy_caller_yields_to_the_event_loop() -> None:
+def test_code_that_enqueues_continuously_does_not_block_the_event_loop() -> None:
     async def main() -> None:
         async with zhero.Node([add], **NODE_OPTIONS) as node:
             loop, iterations = asyncio.get_running_loop(), 0

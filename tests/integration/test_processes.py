@@ -260,7 +260,7 @@ def test_function_runs_in_a_reused_child_process(module: Path) -> None:
 
 
 @pytest.mark.parametrize("deleted", ["task", "interpreter"])
-def test_job_is_snoozed_if_its_code_or_interpreter_has_been_deleted(
+def test_job_is_postponed_if_its_task_file_or_the_interpreter_was_deleted(
     module: Path, deleted: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     interpreter = module.with_name("python")
@@ -501,7 +501,7 @@ def test_no_more_children_than_slots_are_started(module: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_child_ignores_stop_signals_but_its_subprocesses_still_receive_them(module: Path) -> None:
+def test_child_process_ignores_stop_signals_but_its_own_subprocesses_do_not(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module) as harness:
             assert await harness.result("interrupts_itself") == "still here"

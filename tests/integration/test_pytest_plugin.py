@@ -23,17 +23,17 @@ TESTS = """
 import pytest
 from shop.tasks import plain, waits
 
-def test_synchronous(zhero_node):
+def test_node_fixture_runs_jobs_in_a_synchronous_test(zhero_node):
     assert plain.enqueue_soon(1).result_sync(10) == 2
     assert zhero_node.advance_sync(60) == []
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("task", [plain, waits])
-async def test_asynchronous(task, zhero_node):
+async def test_node_fixture_runs_jobs_in_an_async_test(task, zhero_node):
     assert await (await task.enqueue(1)).result(10) == 2
 
 @pytest.mark.anyio
-async def test_enqueued_lists_arguments(zhero_enqueued):
+async def test_enqueued_fixture_lists_the_arguments_of_each_job(zhero_enqueued):
     await plain.enqueue(1)
     await waits.enqueue(2)
     assert zhero_enqueued() == [{"number": 1}, {"number": 2}]

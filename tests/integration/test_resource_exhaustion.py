@@ -246,7 +246,7 @@ def test_endless_message_from_an_authenticated_peer_cannot_exhaust_memory(size: 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
-def test_peer_that_subscribes_endlessly_is_disconnected() -> None:
+def test_peer_that_floods_the_node_with_subscriptions_is_disconnected() -> None:
     async def work() -> None:
         secret = generate()
         async with node("one", secret=secret) as one, node("two", workers=0, secret=secret) as two:

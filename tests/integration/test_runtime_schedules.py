@@ -182,7 +182,7 @@ async def test_client_cannot_schedule_a_sensitive_argument() -> None:
         assert [item.name for item in await node.plans()] == ["safe"]
 
 
-async def test_client_can_pause_a_schedule_whose_argument_became_sensitive() -> None:
+async def test_client_can_pause_a_schedule_after_its_argument_is_marked_as_sensitive() -> None:
     @zhero.task(name="call_api")
     async def before(token: str) -> None: ...
 

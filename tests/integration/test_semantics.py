@@ -146,7 +146,7 @@ def test_job_fails_if_its_action_is_unknown_or_raises(caplog: pytest.LogCaptureF
 # --- row 14 -------------------------------------------------------------------------------------------------------
 
 
-def test_task_without_frequency_is_not_scheduled() -> None:
+def test_task_without_the_frequency_option_gets_no_schedule() -> None:
     @zhero.task(frequency=0)
     async def never() -> str:
         return "asked"

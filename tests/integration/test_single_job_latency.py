@@ -64,7 +64,7 @@ def test_waiting_caller_resumes_before_the_next_job_starts():
 
 
 @pytest.mark.parametrize("how", ["cancelled before", "cancelled after", "ends with its job"])
-def test_job_still_runs_if_a_worker_task_exits_around_the_enqueue_call(how):
+def test_job_runs_even_if_worker_coroutines_exit_just_before_or_after_the_enqueue(how):
     def cancel_workers():
         workers = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-worker"]
         assert workers

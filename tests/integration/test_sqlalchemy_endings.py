@@ -326,20 +326,20 @@ def order(request, mode):
         getattr(connection, request.param)()
         yield order
 
-def test_inline(order, zhero_inline):
+def test_commit_runs_the_job_with_the_inline_fixture(order, zhero_inline):
     order()
     assert RAN == [1]
 
-def test_enqueued(order, zhero_enqueued):
+def test_commit_adds_the_job_to_the_enqueued_fixture(order, zhero_enqueued):
     order()
     assert zhero_enqueued(send) == [{"number": 1}]
 
-def test_node(order, zhero_node):
+def test_committed_job_runs_when_the_clock_advances(order, zhero_node):
     order()
     zhero_node.advance_sync()
     assert RAN == [1]
 
-def test_ordinary_node(order):
+def test_commit_enqueues_the_job_on_an_ordinary_node(order):
     node = zhero.Node([send], workers=0, data_dir="none")
     node.start()
     try:
@@ -351,7 +351,7 @@ def test_ordinary_node(order):
 
 
 @pytest.mark.slow
-def test_recipe_for_test_suites_enqueues_jobs_when_the_session_commits(tmp_path):
+def test_session_commit_enqueues_jobs_in_tests_that_use_an_external_transaction(tmp_path):
     (tmp_path / "test_shop.py").write_text(SUITE)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "zhero.pytest_plugin"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)

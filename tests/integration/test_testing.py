@@ -79,7 +79,7 @@ async def test_advancing_the_clock_runs_retries_and_reports_errors() -> None:
     assert (bad.kind, bad.attempt, bad.error) == ("failed", 3, "ConnectionError: not yet")
 
 
-async def test_advancing_the_clock_runs_every_occurrence_of_a_periodic_task() -> None:
+async def test_advancing_the_clock_runs_a_periodic_task_once_per_interval() -> None:
     async with TestNode([tick]) as node:
         await node.advance(HOUR + 60)
         assert len(seen) == 6

@@ -230,7 +230,7 @@ def test_old_member_without_the_task_preserves_its_cron_schedule(tmp_path: Path)
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
-def test_old_owner_allows_pauses_and_runtime_schedules(tmp_path: Path) -> None:
+def test_pauses_and_dynamic_schedules_work_when_the_leader_runs_the_previous_release(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
 
     async def work(old: NodeProcess) -> None:

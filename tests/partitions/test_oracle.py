@@ -78,20 +78,20 @@ def test_each_violated_guarantee_is_detected(observations: Observations, runs: l
     assert guarantees(check(observations, runs)) == [guarantee]
 
 
-def test_job_may_repeat_only_if_the_partition_separates_its_nodes() -> None:
+def test_checker_allows_a_second_run_only_if_a_partition_separates_primary_and_backup() -> None:
     to_the_other_side = observed(call(), cuts=SPLIT, converged_at=[12.5])
     to_the_other_side.backups["n1"] = [(1.0, "own", ["n3"])]
     assert check(to_the_other_side, REPEATED) == []
     assert guarantees(check(observed(call(), cuts=SPLIT, converged_at=[12.5]), REPEATED)) == ["P2"]
 
 
-def test_job_may_not_repeat_once_the_cluster_has_converged() -> None:
+def test_checker_rejects_a_second_run_of_a_job_enqueued_after_the_cluster_recovered() -> None:
     late = [run("n3", 13.0, 13.1), run("n1", 13.5, 13.6, token=(1, 2))]
     assert check(observed(call(asked_s=12.2), cuts=SPLIT, converged_at=[11.0, 14.0]), late) == []
     assert guarantees(check(observed(call(asked_s=12.7), cuts=SPLIT, converged_at=[12.5]), late)) == ["P2"]
 
 
-def test_backup_added_after_the_partition_heals_does_not_justify_a_repeated_job() -> None:
+def test_checker_rejects_a_second_run_if_the_backup_was_added_after_the_partition() -> None:
     observations = observed(call(asked_s=11.0), cuts=SPLIT, converged_at=[12.5])
     observations.backups["n1"].append((12.1, "own", ["n3"]))
     going_on = [run("n1", 11.5, 0.0), run("n2", 12.4, 12.6, token=(1, 2))]
@@ -101,12 +101,12 @@ def test_backup_added_after_the_partition_heals_does_not_justify_a_repeated_job(
     assert check(observations, going_on) == []
 
 
-def test_job_may_repeat_if_its_worker_was_killed_while_running_it() -> None:
+def test_checker_allows_a_second_run_if_the_worker_died_during_the_first_run() -> None:
     assert check(observed(call(), kills={"n1": 10.25}), REPEATED) == []
     assert guarantees(check(observed(call(), kills={"n2": 10.25}), REPEATED)) == ["P2"]
 
 
-def test_partition_may_make_a_schedule_skip_occurrence_numbers_but_not_time() -> None:
+def test_checker_allows_skipped_run_numbers_in_a_partition_but_no_long_schedule_gap() -> None:
     before = [ring(number, 1.05 * number) for number in range(1, 9)]
     apart = observed(cuts=SPLIT, converged_at=[12.5])
     assert check(apart, [*before, ring(11, 11.5, "n3")]) == []

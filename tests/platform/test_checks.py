@@ -129,7 +129,7 @@ def verdict_of(tmp_path):
 
 
 @pytest.mark.parametrize("name", FAULTY)
-def test_each_faulty_history_produces_the_expected_finding(verdict_of, name):
+def test_checker_reports_the_expected_violation_for_each_faulty_event_history(verdict_of, name):
     kind, events = FAULTY[name]
     verdict = verdict_of(events)
     assert (verdict.status, [finding.kind for finding in verdict.findings]) == ("FAIL", [kind])
@@ -148,7 +148,7 @@ def test_traceback_in_the_server_output_is_reported_as_a_finding(verdict_of):
     ]
 
 
-def test_known_failure_does_not_hide_other_findings(verdict_of):
+def test_known_failure_does_not_hide_other_violations(verdict_of):
     known = (Known("lost", "a reason", r"^job 1 "),)
     assert verdict_of(accepted("1"), known).status == "KNOWN"
     verdict = verdict_of(accepted("1") + accepted("2") + run(outcome="failed") + run(at=5, outcome="failed"), known)

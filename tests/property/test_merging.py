@@ -209,7 +209,7 @@ def shard_with_occurrence(primary: Incarnation, number: int, state: str) -> Shar
 
 
 @given(occurrences, occurrences)
-def test_unstarted_occurrence_is_dropped_if_the_other_schedule_is_further_ahead(
+def test_merge_drops_a_waiting_scheduled_job_if_the_other_shard_has_later_runs(
     first: tuple[int, str], second: tuple[int, str]
 ) -> None:
     (number, state), behind = max(first, second), min(first, second)
@@ -226,7 +226,7 @@ def test_unstarted_occurrence_is_dropped_if_the_other_schedule_is_further_ahead(
             assert shard.schedules["tick"].running == (live_jobs or [NO_JOB])[0]
 
 
-def test_outdated_occurrence_is_dropped_when_its_worker_returns_it_unstarted() -> None:
+def test_outdated_scheduled_job_is_dropped_if_its_worker_never_started_it() -> None:
     log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
@@ -240,7 +240,7 @@ def test_outdated_occurrence_is_dropped_when_its_worker_returns_it_unstarted() -
 
 
 @pytest.mark.parametrize("case", ["worker is gone", "worker lacks the job"])
-def test_outdated_occurrence_that_may_have_started_is_not_repeated(case: str) -> None:
+def test_outdated_scheduled_job_that_may_have_started_is_marked_as_lost(case: str) -> None:
     log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
@@ -259,7 +259,7 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(case: str) ->
 
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool, waits: bool) -> None:
+def test_merge_drops_a_waiting_job_that_finished_elsewhere_even_if_no_result_remains(keyed: bool, waits: bool) -> None:
     header, put_ms = Header("mail", result_ttl_ms=100 if keyed else 0), 1_000
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(header, [(IDS[0], b"")], put_ms, keyed=keyed))
@@ -278,7 +278,7 @@ def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_job_retried_on_the_other_side_remains_unfinished_after_the_merge(keyed: bool) -> None:
+def test_job_retried_in_one_copy_of_a_shard_stays_unfinished_after_a_merge(keyed: bool) -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail", result_ttl_ms=0), [(IDS[0], b"")], 1_000, keyed=keyed))
     other = copy_of(one.shard, B)
@@ -291,7 +291,7 @@ def test_job_retried_on_the_other_side_remains_unfinished_after_the_merge(keyed:
 
 @pytest.mark.parametrize("retried", ["one", "other"])
 @pytest.mark.parametrize("is_assigned", [False, True])
-def test_dead_letter_retried_on_either_side_runs_again(retried: str, is_assigned: bool) -> None:
+def test_dead_letter_retried_in_either_copy_of_a_shard_runs_after_a_merge(retried: str, is_assigned: bool) -> None:
     job, header = JobId(1), Header("mail")
     one = ShardLog(Shard("own", A, 1, LIMITS))
     for entry in (Put(header, [(job, b"12")], 1_000), Assigned([job], A), DeadLettered(job, FAILED, 1_010)):
@@ -307,7 +307,7 @@ def test_dead_letter_retried_on_either_side_runs_again(retried: str, is_assigned
     assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
-def test_merge_prefers_a_dead_letter_to_an_outdated_assignment() -> None:
+def test_merge_keeps_a_job_failed_when_the_other_copy_shows_it_as_assigned() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
     one.append(Assigned([IDS[0]], C))
@@ -321,7 +321,7 @@ def test_merge_prefers_a_dead_letter_to_an_outdated_assignment() -> None:
         assert into.shard.state(IDS[0]) is JobState.DEAD
 
 
-def test_broadcast_started_on_the_other_side_keeps_its_child_jobs() -> None:
+def test_merge_keeps_the_child_jobs_of_a_broadcast_that_started_in_another_copy() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)

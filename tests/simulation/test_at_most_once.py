@@ -61,6 +61,8 @@ def test_at_most_once_job_never_starts_twice(scenario: Scenario, first: int, cle
     pytest.fail("no job was ever in doubt")
 
 
-def test_checker_detects_a_repeated_job_when_doubt_handling_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_a_repeated_at_most_once_job_when_the_safeguard_is_disabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(MemberList, "has_stopped_for_certain", lambda member_list, incarnation: True)
     assert any("at most once" in find_violation(seed, PARTITIONS) for seed in range(20))

@@ -43,7 +43,7 @@ def test_membership_mutation_is_detected(name: str) -> None:
     assert any(is_detected(name, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {name}"
 
 
-def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
+def test_injected_bug_that_no_longer_fits_the_code_is_not_counted_as_detected(monkeypatch) -> None:
     for table in (ENGINE_MUTATIONS, METHODS):
         monkeypatch.setitem(table, "outdated", wrap(Shard, "take_due", lambda original, shard: []))
     with pytest.raises(OutdatedMutation, match="TypeError"):

@@ -249,7 +249,7 @@ def find_violation(seed: int, scenario: Scenario) -> str:
     return ""
 
 
-def test_occurrence_may_repeat_when_a_primary_without_backups_dies() -> None:
+def test_checker_allows_a_repeated_scheduled_run_when_a_primary_without_backups_dies() -> None:
     """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
     slow_network = replace(
         ROUGH,

@@ -19,11 +19,11 @@ def seed_result(seed: int) -> SeedResult:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_cron_seed_violates_no_invariant(seed: int) -> None:
+def test_simulation_with_cron_tasks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
-def test_seeds_cover_both_executed_and_skipped_cron_occurrences() -> None:
+def test_simulations_include_both_executed_and_skipped_cron_runs() -> None:
     coverage: Counter[str] = Counter()
     for seed in SEEDS:
         coverage.update(seed_result(seed).coverage)

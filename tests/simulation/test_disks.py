@@ -29,7 +29,7 @@ def seed_result(seed: int) -> SeedResult:
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS, *MAJORITY])
-def test_seed_with_disks_violates_no_invariant(seed: int) -> None:
+def test_simulation_with_disks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 

@@ -10,7 +10,7 @@ from zhero.sim.simulation import DiskMode
 
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
-def test_workflow_seed_violates_no_invariant(seed: int) -> None:
+def test_simulation_with_workflows_violates_no_invariant(seed: int) -> None:
     result = run_seed(seed, features=("flows",))
     assert not result.violation, result.format_failure()
     assert result.jobs_count > 100

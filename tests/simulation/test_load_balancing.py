@@ -136,7 +136,7 @@ def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
     assert len(cluster.started_runs) == 5
 
 
-def test_creating_an_occurrence_needs_no_extra_message() -> None:
+def test_scheduled_run_needs_no_more_message_types_than_an_ordinary_job() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
     take_message_counts(cluster)

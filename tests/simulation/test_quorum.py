@@ -18,7 +18,7 @@ BUSY_MAJORITY_SEED = 100004
 
 
 @pytest.mark.parametrize("seed", PARTITION_SEEDS)
-def test_only_the_majority_side_starts_jobs(seed: int) -> None:
+def test_only_nodes_in_the_majority_start_jobs_during_a_partition(seed: int) -> None:
     result = run_seed(seed)
     assert result.violation == ""
     assert result.coverage["refused: no_majority"]
@@ -30,7 +30,7 @@ def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.Monk
     assert any("the quorum is" in run_seed(seed).violation for seed in PARTITION_SEEDS)
 
 
-def test_seeds_below_the_threshold_never_use_majority_mode() -> None:
+def test_simulations_with_low_seed_numbers_never_use_majority_mode() -> None:
     options, scenario = Simulation(MAJORITY_FIRST_SEED - 1).options, Scenario(nodes=5)
     for seed in range(200):
         assert draw_majority_mode(seed, options, scenario) == (options, scenario)

@@ -85,7 +85,7 @@ def test_repeated_enqueue_is_accepted_after_its_task_is_removed() -> None:
     simulation.check_liveness()
 
 
-def test_periodic_task_continues_if_it_is_restarted_while_an_occurrence_runs() -> None:
+def test_periodic_task_continues_if_its_schedule_is_restarted_during_a_run() -> None:
     simulation = simulation_with(PERIODIC)
     wait(simulation, 1100)
     assert ask(simulation, StopTask("every")) == ActionResult(True)
@@ -127,7 +127,7 @@ def test_dead_letter_can_be_retried_after_its_custom_id_has_expired() -> None:
     assert [run.job for run in starts(simulation)] == [job, job]
 
 
-def test_waiter_gets_a_reply_when_next_occurrence_is_cancelled() -> None:
+def test_waiting_caller_gets_a_reply_when_the_next_scheduled_run_is_cancelled() -> None:
     simulation = simulation_with(PERIODIC)
     (next_occurrence,) = [job for _, job in simulation.node.schedule_model.next_occurrences()]
     assert ask(simulation, AwaitResult(next_occurrence)) is None

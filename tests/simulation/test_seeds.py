@@ -29,7 +29,7 @@ def seed_result(seed: int) -> SeedResult:
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS])
-def test_seed_violates_no_invariant(seed: int) -> None:
+def test_random_simulation_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
@@ -38,7 +38,7 @@ def test_handoff_to_a_stalled_node_never_repeats_an_at_most_once_job() -> None:
     assert seed_result(1381).violation == ""
 
 
-def test_seeds_cover_all_common_situations() -> None:
+def test_random_simulations_together_cover_all_common_situations() -> None:
     summary = SeedSummary()
     for seed in (*SEEDS, *REGRESSION_SEEDS):
         summary.add(seed_result(seed))

@@ -76,7 +76,7 @@ def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> No
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def test_healthy_setup_has_only_ok_findings() -> None:
+def test_every_check_passes_on_a_healthy_setup() -> None:
     entries = (LocalEntry(entry("web-1"), ONE, True), LocalEntry(entry("web-2", TWO), TWO, True))
     findings = evaluate(observations(entries=entries, results={ONE: WEB_1, TWO: WEB_2}))
     assert {(item.level, item.advice) for item in findings} == {("ok", "")}
@@ -196,7 +196,7 @@ def test_journal_check_uses_the_data_directory(project: Path) -> None:
     assert explicit_disk.path == str(project / "own")
 
 
-def test_runtime_entry_of_a_dead_node_produces_a_single_warning() -> None:
+def test_runtime_file_left_by_a_dead_node_produces_a_single_warning() -> None:
     entries = LocalEntry(entry("web-9"), ONE, is_running=False)
     observed = observations(entries=(entries,), results={ONE: REFUSED})
     assert isinstance(observed.setup, SetupState)
@@ -272,7 +272,7 @@ def test_binding_to_loopback_with_a_remote_seed_is_reported_as_a_problem(
         (SeedState("tcp://web:7040"), {}, "problem", "no address"),
     ],
 )
-def test_severity_of_a_seed_finding_depends_on_which_addresses_respond(
+def test_result_of_the_seed_check_depends_on_which_seed_addresses_respond(
     seed: SeedState, answers: dict[str, NodeProbe], level: str, word: str
 ) -> None:
     result = finding_for(f"seed {seed.name}", observations(seeds=(seed,), results=answers))
@@ -350,7 +350,7 @@ def test_known_member_that_does_not_respond_is_a_problem(
         ({"members": None}, {}, "ok", "2 members"),
     ],
 )
-def test_cluster_finding_reports_disagreement_and_unhealthy_members(
+def test_cluster_check_reports_differing_member_lists_and_unhealthy_members(
     first: dict[str, Any], second: dict[str, Any], level: str, word: str
 ) -> None:
     result = finding_for("cluster", observations(results={ONE: replace(WEB_1, **first), TWO: replace(WEB_2, **second)}))

@@ -80,7 +80,9 @@ def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
         probe.bind((host, 0))  # only an address of this host can be bound
 
 
-def test_public_address_is_chosen_by_the_route_to_the_first_remote_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_advertises_the_local_address_that_routes_to_the_first_remote_seed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     routed_hosts: list[str] = []
 
     def towards(host: str, family: socket.AddressFamily) -> str | None:
@@ -195,7 +197,7 @@ def test_zeromq_socket_answers_a_probe_immediately() -> None:
     asyncio.run(main())
 
 
-def test_probe_reports_a_refusal_if_the_listener_closes_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_reports_a_refusal_if_the_listener_closes_during_the_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         dying = socket.socket()
@@ -210,7 +212,9 @@ def test_probe_reports_a_refusal_if_the_listener_closes_meanwhile(monkeypatch: p
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "0.0.0.0"])
-def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_probe_distinguishes_a_closed_port_from_a_port_blocked_by_a_firewall(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def refuses(endpoint: str) -> bool:
         return True
 

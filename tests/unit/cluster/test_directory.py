@@ -266,7 +266,7 @@ def test_invalid_entry_is_skipped(data: bytes, tmp_path: Path) -> None:
     assert directory.entries() == [ENTRY]
 
 
-def test_template_used_to_build_the_invalid_entries_is_itself_valid(tmp_path: Path) -> None:
+def test_entry_used_as_the_template_for_invalid_test_entries_is_valid(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(9).hex()}.json").write_bytes(encoded())

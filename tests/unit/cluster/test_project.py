@@ -95,7 +95,7 @@ def test_symlinked_working_directory_gives_the_same_cluster(tmp_path: Path, monk
     assert cluster_in(tmp_path / "s", monkeypatch) == cluster_in(folder, monkeypatch) == cluster_name("shop", folder)
 
 
-def test_former_cluster_names_are_listed_for_every_deployed_release(
+def test_cluster_names_used_by_older_zhero_versions_are_listed_for_each_release_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))

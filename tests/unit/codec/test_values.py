@@ -174,7 +174,7 @@ def test_later_mutation_does_not_change_encoded_value() -> None:
     assert decode(data) == {"tags": ["a"]}
 
 
-def test_core_constants_equal_the_encodings_of_none_and_an_empty_dict() -> None:
+def test_pre_encoded_constants_for_none_and_the_empty_dict_match_the_encoder() -> None:
     assert encode(None, "result") == ENCODED_NONE
     assert encode({}, "params") == NO_PARAMS
 

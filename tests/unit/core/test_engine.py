@@ -149,7 +149,7 @@ def test_nearly_full_primary_refuses_new_jobs(limits: Limits) -> None:
     assert node.ask(mail(JobId(97), size=10)) == Accepted([JobId(97)])
 
 
-def test_full_queue_still_allows_retries_occurrences_and_child_jobs() -> None:
+def test_full_queue_still_accepts_retries_and_scheduled_runs_and_broadcast_child_jobs() -> None:
     node = Node(MAIL, TICK, CLEAN, limits=Limits(jobs_max=2), capacity=2)
     first, second = node.enqueue("mail", 2)
     node.finished(first, Disposition.RETRY, delay_ms=10)

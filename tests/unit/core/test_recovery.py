@@ -351,7 +351,7 @@ def replicas_of_two_incarnations(early: str, late: str) -> tuple[Cluster, list[J
     return cluster, jobs
 
 
-def test_node_that_leaves_before_joining_does_not_activate_its_recovered_shards() -> None:
+def test_node_that_leaves_before_joining_does_not_serve_the_shards_from_its_journal() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     assert cluster.peers["a"].is_owner
     crash(cluster, "a", "b")
@@ -402,7 +402,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
 
 
 @pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
-def test_primary_accepts_a_takeover_that_happened_during_a_partition(
+def test_primary_gives_up_its_shard_if_a_peer_took_over_during_a_partition(
     dies_after_ms: int | None,
 ) -> None:
     """No connected peer declared the primary dead, so it keeps its incarnation and learns of the takeover later."""
@@ -504,7 +504,7 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
     assert stored.last_index + len(stored.entries) == 3
 
 
-def test_replica_stores_a_job_as_finished_when_its_result_arrives_late() -> None:
+def test_backup_journals_a_job_as_finished_if_its_result_arrives_later_in_the_snapshot() -> None:
     backup = JournaledBackup()
     for chunk in export_jobs(backup.shard, backup.shard.live()):
         backup.replicas.handle_snapshot_chunk(
@@ -538,7 +538,7 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     assert peer.engine._assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
-def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None:
+def test_restarted_backup_remembers_which_shards_were_merged_into_its_replica() -> None:
     backup = JournaledBackup()
     backup.sources.append(source := ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(backup.shard):
@@ -639,7 +639,7 @@ def test_node_without_a_journal_persists_nothing() -> None:
     assert not any(isinstance(item, Persist) for item in effects)
 
 
-def test_node_gives_up_a_delayed_queue_received_during_recovery_when_it_leaves() -> None:
+def test_recovering_node_that_leaves_gives_up_the_delayed_queue_it_just_received() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=True)
     cluster.kill("b")
     cluster.kill("c")

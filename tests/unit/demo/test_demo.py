@@ -258,7 +258,7 @@ def test_delayed_job_that_never_ran_is_lost() -> None:
     assert evaluation.problems == ("1 jobs were accepted but returned no result: the delayed job",)
 
 
-def test_job_running_on_a_killed_node_may_repeat() -> None:
+def test_evaluation_allows_a_second_run_of_a_job_whose_node_was_killed() -> None:
     entries = [
         *run_entries("web-1", "a.py", 1.0),
         *run_entries("web-1", "b.py", 1.0, 1.9),
@@ -272,7 +272,7 @@ def test_job_running_on_a_killed_node_may_repeat() -> None:
     assert impact.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
 
 
-def test_job_may_repeat_if_its_node_was_killed_before_reporting_it() -> None:
+def test_evaluation_allows_a_second_run_if_the_node_died_before_reporting_the_result() -> None:
     entries = [
         *run_entries("web-1", "a.py", 1.0, 1.9),
         *run_entries("web-1", "b.py", 1.0, 1.8),
@@ -289,7 +289,7 @@ def test_kill_of_an_idle_node_reports_no_reruns() -> None:
 
 
 @pytest.mark.parametrize("killed", [[], ["web-3"], ["web-1"]])
-def test_repeat_that_no_kill_explains_is_a_problem(killed: list[str]) -> None:
+def test_evaluation_fails_if_a_job_ran_twice_although_its_node_was_not_killed(killed: list[str]) -> None:
     entries = [*run_entries("web-1", "b.py", 1.0, 1.5)]
     for at_s in (1.0, 2.0, 3.0):
         entries += run_entries("web-1" if at_s == 1.0 else "web-2", "a.py", at_s, at_s + 0.5)

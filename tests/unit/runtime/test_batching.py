@@ -90,7 +90,7 @@ def test_refused_batch_is_resubmitted_job_by_job(reason: Refusal) -> None:
     asyncio.run(main())
 
 
-def test_only_call_in_a_batch_receives_the_answer_unchanged() -> None:
+def test_caller_gets_the_answer_unchanged_if_its_batch_has_no_other_calls() -> None:
     """For a periodic task, the accepted job is its next occurrence, whichever id was requested."""
 
     async def main() -> None:
@@ -114,7 +114,7 @@ def test_each_caller_gets_its_own_job_id_when_the_batch_times_out() -> None:
     asyncio.run(main())
 
 
-def test_every_enqueue_field_is_declared_as_shared_or_as_preventing_batching() -> None:
+def test_every_enqueue_field_is_classified_as_batchable_or_not_batchable() -> None:
     """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
     assert sorted(item.name for item in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
 

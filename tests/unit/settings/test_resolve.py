@@ -119,7 +119,7 @@ def test_any_project_name_gives_a_valid_cluster_name(title: str, project: Path) 
 # --- precedence -------------------------------------------------------------------------------------------------------
 
 
-def test_arguments_override_variables_which_override_files_which_override_defaults(
+def test_precedence_is_arguments_then_environment_then_files_then_defaults(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (resolve().workers, origin_of(resolve(), "workers")) == (8, "default")

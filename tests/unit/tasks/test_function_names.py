@@ -81,7 +81,7 @@ def test_job_with_a_missing_function_runs_by_task_name_and_warns_once() -> None:
     assert all(len(peer.events_of(FunctionMissing)) <= 1 for peer in (b, c))
 
 
-def test_job_runs_by_task_name_if_only_workerless_members_have_its_function() -> None:
+def test_same_named_task_runs_the_job_if_no_node_with_workers_has_its_function() -> None:
     """The only member with the function may be a web server that only enqueues."""
     cluster = two_programs("b", "c")
     a, b, _ = cluster.peers.values()
@@ -104,7 +104,7 @@ def test_broadcast_runs_only_on_members_with_the_function() -> None:
     assert sorted(ran) == ["a", "b"]
 
 
-def test_members_that_announce_no_function_names_can_run_any_job() -> None:
+def test_members_that_do_not_report_their_function_names_can_run_any_job() -> None:
     cluster = two_programs("b", "c", spec=OLD)
     jobs = enqueue_jobs(cluster.peers["a"], "shop:clean", 60) + enqueue_jobs(cluster.peers["b"], "", 60)
     cluster.run(10_000)
@@ -172,7 +172,7 @@ def test_callable_object_is_named_after_its_class() -> None:
     )
 
 
-def test_job_enqueued_by_object_name_or_dict_runs_the_local_function() -> None:
+def test_job_runs_whether_it_is_enqueued_by_task_object_or_name_or_dict() -> None:
     @zhero.task
     async def clean() -> None: ...
 

@@ -193,7 +193,7 @@ def test_arguments_that_a_direct_call_rejects_are_rejected(
         Signature(function).params_of("it", (), kwargs)
 
 
-def test_decorator_without_source_is_assumed_to_forward_arguments() -> None:
+def test_decorator_whose_source_code_is_unavailable_is_assumed_to_pass_arguments_unchanged() -> None:
     namespace: dict[str, Any] = {"functools": functools}
     exec(
         "def gives(function):\n"

@@ -99,7 +99,9 @@ def test_requested_delay_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
         (datetime(1970, 1, 1, 0, 16, 41, tzinfo=UTC), 1_000_000.0, 1000),
     ],
 )
-def test_due_time_is_converted_to_a_delay_that_never_ends_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
+def test_conversion_of_a_due_time_to_a_delay_never_makes_the_job_early(
+    run_at: Any, wall_ms: float, expected_ms: int
+) -> None:
     assert NO_OPTIONS.updated(run_at=run_at).delay_ms(wall_ms) == expected_ms
 
 
@@ -223,7 +225,7 @@ def test_batch_returns_jobs_in_argument_order(hub: FakeHub) -> None:
     assert repr(jobs[0]) == f"<Job {jobs[0].id} of mail>"
 
 
-def test_job_takes_the_id_chosen_by_the_node(hub: FakeHub) -> None:
+def test_job_handle_uses_the_id_that_the_node_returns(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Accepted([JobId(99)])  # as for a periodic task, whose occurrence determines the id
     (job,) = asyncio.run(enqueue_all(hub, "tick", [{}]))
     assert job.id == format_job_id(JobId(99))

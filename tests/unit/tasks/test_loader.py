@@ -308,7 +308,7 @@ def test_task_listed_repeatedly_in_any_form_is_loaded_once(tmp_path: Path) -> No
     assert [item.handler(None).call({}) for item in tasks] == [1, 2, 3, None]
 
 
-def test_single_task_needs_no_list() -> None:
+def test_single_task_can_be_loaded_without_wrapping_it_in_a_list() -> None:
     assert [names(load(item)) for item in (listed, Listed, DICT_FORM)] == [["listed"], ["class"], ["dict"]]
 
 
@@ -376,7 +376,7 @@ def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
     assert next(item for item in new if item.name == "two") is next(item for item in old if item.name == "two")
 
 
-def test_edited_file_is_reloaded_even_with_the_same_size_and_mtime_second(
+def test_edited_file_is_reloaded_even_if_its_size_and_mtime_barely_change(
     app: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", False)

@@ -72,13 +72,15 @@ def test_frequency_error_suggests_the_value_in_milliseconds() -> None:
 
 
 @pytest.mark.parametrize("given", [60, 60.0, 3600, 86_400])
-def test_frequency_that_is_clearly_in_seconds_is_rejected(given: float) -> None:
+def test_frequency_given_in_seconds_instead_of_milliseconds_is_rejected(given: float) -> None:
     with pytest.raises(ValueError, match=rf"frequency={given * 1000:.0f} .*timedelta\(milliseconds={given:.0f}\)"):
         options.frequency_ms(given)
     assert options.frequency_ms(timedelta(milliseconds=given)) == given
 
 
-def test_frequency_that_may_be_in_seconds_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_milliseconds(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     for frequency in (300, timedelta(milliseconds=300), 250, 0):
         assert (
             options.build_definition({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms
@@ -199,7 +201,7 @@ def test_max_running_option_creates_a_limit_but_is_rejected_for_broadcasts() -> 
         options.build_definition({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
 
 
-def test_periodic_task_may_be_at_most_once() -> None:
+def test_periodic_task_can_use_at_most_once_delivery() -> None:
     assert options.build_definition(
         {"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick"
     ).spec.once

@@ -33,7 +33,7 @@ class Level(IntEnum):
         ("0.1234567890123456789", "0.1234567890123456789"),
     ],
 )  # fmt: skip
-def test_untyped_value_is_parsed_as_json_unless_that_would_alter_a_number(text: str, value: Any) -> None:
+def test_untyped_value_is_parsed_as_json_unless_parsing_would_change_a_number(text: str, value: Any) -> None:
     got = guess_value(text)
     assert (type(got), got) == (type(value), value)
 

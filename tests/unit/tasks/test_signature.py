@@ -96,7 +96,7 @@ class Holder:
         (Holder().run, {"to": "ann"}, ("ann",)),
     ],
 )
-def test_function_receives_arguments_in_its_calling_convention(
+def test_arguments_are_passed_in_the_form_that_the_function_signature_expects(
     function: Callable[..., Received], params: dict[str, Any], expected: Received
 ) -> None:
     signature = Signature(function)
@@ -199,7 +199,7 @@ def test_api_parameter_with_a_data_annotation_is_rejected(annotation: Any) -> No
 @pytest.mark.parametrize(
     "annotation", [Any, object, "zhero.Node", Holder, Holder | None, Callable[..., Any], "Missing"]
 )
-def test_api_parameter_with_other_annotations_receives_the_node(annotation: Any) -> None:
+def test_api_parameter_receives_the_node_unless_it_is_annotated_with_a_data_type(annotation: Any) -> None:
     def call(api: Any, path: str) -> None: ...
 
     call.__annotations__["api"] = annotation

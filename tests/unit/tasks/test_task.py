@@ -274,7 +274,9 @@ def with_api(api: object) -> None: ...
         (with_api, "auto", "thread"),
     ],
 )
-def test_executor_depends_on_option_and_function_kind(function: Callable[..., Any], executor: Any, mode: str) -> None:
+def test_executor_is_chosen_by_the_option_and_by_whether_the_function_is_async(
+    function: Callable[..., Any], executor: Any, mode: str
+) -> None:
     assert task(name="it", executor=executor)(function).handler(None).mode == mode
 
 

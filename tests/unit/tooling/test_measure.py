@@ -47,7 +47,7 @@ def test_percentile_uses_nearest_rank(values: Sequence[float], share: float, exp
 
 
 @pytest.mark.parametrize("share", [0.01, 0.25, 0.5, 0.9, 0.99, 1.0])
-def test_percentile_is_smallest_value_covering_the_fraction(share: float) -> None:
+def test_percentile_is_the_smallest_value_that_bounds_the_given_share_of_samples(share: float) -> None:
     values = [(17 * number) % 101 for number in range(101)]
     found = percentile(values, share)
     assert sum(value <= found for value in values) >= share * len(values)

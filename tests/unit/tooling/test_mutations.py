@@ -19,7 +19,7 @@ def test_every_mutation_still_applies(name: str) -> None:
     compile(text, str(file), "exec")
 
 
-def test_every_guarantee_is_covered_by_a_single_line_mutation() -> None:
+def test_every_guarantee_has_a_one_line_mutation_that_violates_it() -> None:
     assert len(LINES) >= LEAST_COUNT
     assert {mutation.guarantee for mutation in LINES.values()} == GUARANTEES
 
@@ -38,7 +38,9 @@ def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
-def test_line_and_method_mutations_are_caught(jobs: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulator_detects_both_a_changed_line_and_a_replaced_method(
+    jobs: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     names = ["a broadcast omits a member", "jobs start early"]
     assert main(["--seeds", "12", "--jobs", jobs, *names]) == 0
     line, line_reason, method, method_reason, summary = capsys.readouterr().out.splitlines()
@@ -54,7 +56,9 @@ def test_mutation_that_only_slows_recovery_is_caught() -> None:
     assert main(["--seeds", "5", "the ranking of owners is reversed"]) == 0
 
 
-def test_surviving_mutation_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_fails_if_a_mutation_is_not_detected(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     def nothing(name: str, scenario: str, first: int, last: int) -> TrialOutput:
         return TrialOutput(None, "", 0.0)
 

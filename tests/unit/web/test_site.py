@@ -199,7 +199,9 @@ def test_metric_series_start_at_zero(hub: EngineHub) -> None:
     assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
 
-def test_custom_functions_decide_who_may_view_and_who_may_act(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
+def test_custom_functions_decide_who_can_view_the_dashboard_and_who_can_make_changes(
+    hub: EngineHub, caplog: pytest.LogCaptureFixture
+) -> None:
     async def allow(request: Any) -> str | None:
         return request.scope.get("user")
 

@@ -37,7 +37,7 @@ def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
     assert len(a.answer.detail) < 1_000
 
 
-def test_queued_calls_release_their_capacity_once_the_node_starts_without_peers() -> None:
+def test_calls_queued_during_startup_stop_counting_against_the_job_limit_after_startup() -> None:
     cluster = Cluster(Limits(jobs_max=10, solo_after_ms=1_000))
     a = cluster.start("a", "absent")
     a.define(T)

@@ -40,7 +40,7 @@ def test_new_schedule_replaces_the_schedule_that_has_the_same_name() -> None:
     assert first not in node.started_jobs
 
 
-def test_running_job_of_a_schedule_is_replaced_by_the_next_job() -> None:
+def test_running_job_of_a_schedule_can_enqueue_the_next_job_of_that_schedule() -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)

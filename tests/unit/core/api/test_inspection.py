@@ -95,7 +95,7 @@ def test_dead_letters_are_listed_separately() -> None:
     assert node.jobs("sms", dead=True) == []
 
 
-def test_listing_shows_child_jobs_instead_of_their_broadcast() -> None:
+def test_listing_shows_the_child_jobs_of_a_broadcast_but_not_the_parent_job() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     found = node.find(job)
@@ -281,7 +281,7 @@ def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     assert node.ask(FindJob(NO_JOB, "order-18")) == Refused(Refusal.UNKNOWN_JOB, "order-18")
 
 
-def test_headers_of_jobs_with_custom_ids_are_not_retained() -> None:
+def test_headers_of_jobs_with_custom_ids_are_freed_when_the_jobs_finish() -> None:
     node = Node(MAIL, capacity=5)
     for number in range(10):
         job = keyed_id("mail", str(number))
@@ -491,7 +491,7 @@ def test_status_shows_members_queues_schedules_and_uptime() -> None:
     assert (schedule.task, schedule.frequency_ms, schedule.due_in_ms, schedule.stopped) == ("tick", 1000, 950, False)
 
 
-def test_schedule_has_a_due_time_only_while_it_waits() -> None:
+def test_status_shows_no_due_time_for_a_running_or_stopped_schedule() -> None:
     node = Node(TICK, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs

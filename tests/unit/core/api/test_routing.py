@@ -100,7 +100,7 @@ def test_any_node_can_start_and_stop_a_periodic_task(name: str) -> None:
 
 
 @ON_EACH_MEMBER
-def test_any_node_can_await_or_cancel_the_next_occurrence(name: str) -> None:
+def test_any_node_can_await_or_cancel_the_next_scheduled_run(name: str) -> None:
     cluster, _, b, _ = three_members()
     b.define(T, TICK)
     cluster.run(1_500)
@@ -311,7 +311,7 @@ def test_moved_job_is_found_although_a_member_is_stalled(blocked_ms: int) -> Non
     assert isinstance(answer, JobResult)
 
 
-def test_leader_repeats_a_job_lookup_after_its_leadership_is_confirmed() -> None:
+def test_stalled_leader_answers_a_result_request_once_it_is_confirmed_as_leader() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=10)
     a, b = cluster.peers.values()
     (job,) = a.put("t", delay_ms=30_000)

@@ -72,7 +72,7 @@ def test_highest_task_version_wins() -> None:
     assert mixed_tasks(a) == []
 
 
-def test_conflicting_definitions_neither_skip_nor_repeat_occurrences() -> None:
+def test_no_scheduled_run_is_skipped_or_repeated_when_nodes_define_a_task_differently() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     for number, name in enumerate(("c", "b", "a"), 1):
         redefine(cluster.peers[name], replace(TICK, scope="all" if number == 2 else "any", priority=number))

@@ -89,7 +89,7 @@ def test_key_depends_on_the_task_and_the_parameter_names() -> None:
 # --- keep and raise ---------------------------------------------------------------------------------------------------
 
 
-def test_keep_policy_returns_the_first_job_until_that_job_finishes() -> None:
+def test_duplicate_with_the_keep_policy_gets_the_existing_job_until_that_job_finishes() -> None:
     node = Node(KEEP, capacity=10)
     first, existed = enqueue_one(node, "keep", customer=7, text="a")
     assert not existed
@@ -264,7 +264,7 @@ def test_last_duplicate_in_a_batch_wins() -> None:
 # --- again ------------------------------------------------------------------------------------------------------------
 
 
-def test_again_policy_queues_one_more_job_with_the_newest_arguments() -> None:
+def test_duplicates_with_the_again_policy_queue_one_more_job_with_the_newest_arguments() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7, number=0)
     second, existed = enqueue_one(node, "again", customer=7, number=1)
@@ -332,7 +332,7 @@ def test_paused_duplicate_starts_after_its_task_is_resumed() -> None:
 PER_DAY = (LimitSpec("day", 1, "day"),)
 
 
-def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
+def test_replaced_job_obeys_the_concurrency_limit_that_applies_to_its_new_arguments() -> None:
     node = Node(replace(REPLACE, limits=PER_DAY), capacity=10)
     busy = [enqueue_one(node, "replace", customer=day, day=day)[0] for day in (1, 2)]
     first, _ = enqueue_one(node, "replace", customer=7, day=1)

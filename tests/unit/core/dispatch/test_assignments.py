@@ -233,7 +233,7 @@ def test_jobs_enqueued_in_one_loop_iteration_share_one_frame() -> None:
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
-def test_worker_keeps_an_offered_slot_while_the_assignment_is_being_committed() -> None:
+def test_worker_reserves_a_slot_for_a_job_while_the_assignment_is_being_replicated() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
@@ -249,7 +249,7 @@ def test_worker_keeps_an_offered_slot_while_the_assignment_is_being_committed() 
 
 @pytest.mark.parametrize("is_unconfirmed", [False, True])
 @pytest.mark.parametrize("worker", ["a", "b"])
-def test_assignment_that_has_not_been_sent_is_not_suspected_of_being_lost(
+def test_primary_does_not_ask_a_worker_about_an_assignment_before_sending_it(
     monkeypatch: pytest.MonkeyPatch, worker: str, is_unconfirmed: bool
 ) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=5, slots=0, disks=True)
@@ -280,7 +280,7 @@ def test_assignment_that_has_not_been_sent_is_not_suspected_of_being_lost(
     assert not cluster.sent(CheckAssignments)
 
 
-def test_worker_returns_jobs_of_a_shard_that_is_being_taken_over() -> None:
+def test_worker_rejects_jobs_from_a_primary_whose_shard_is_being_taken_over() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))

@@ -61,7 +61,7 @@ def next_run(node: Node) -> Run:
     return run
 
 
-def test_each_cron_occurrence_uses_its_scheduled_time_as_its_number() -> None:
+def test_run_number_of_a_cron_job_equals_its_scheduled_time() -> None:
     node = node_with(REPORT)
     for time_ms in (FIRST, FIRST + MINUTE_MS, FIRST + 2 * MINUTE_MS):
         node.tick(time_ms - 1 - node.now_ms)
@@ -83,7 +83,7 @@ def test_only_the_latest_missed_cron_occurrence_runs() -> None:
 
 
 @pytest.mark.parametrize(("late_ms", "runs"), [(5_000, True), (5_001, False)])
-def test_occurrence_is_skipped_if_it_is_later_than_the_allowed_maximum(late_ms: int, runs: bool) -> None:
+def test_cron_run_is_skipped_if_its_delay_exceeds_the_max_late_option(late_ms: int, runs: bool) -> None:
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
@@ -108,7 +108,7 @@ def test_cron_occurrences_are_skipped_while_the_previous_job_is_running() -> Non
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
 
 
-def test_retry_keeps_its_occurrence_number() -> None:
+def test_retried_cron_job_keeps_its_run_number() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST)
     (run,) = node.starts
@@ -204,7 +204,7 @@ def test_small_clock_rollback_repeats_no_occurrence() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_schedule_resumes_after_a_clock_far_in_the_future_is_corrected() -> None:
+def test_schedule_resumes_after_a_clock_that_was_years_ahead_is_corrected() -> None:
     node = node_with(REPORT)
     node.set_wall_clock_offset(10 * 365 * 24 * HOUR_MS)
     node.tick(1)
@@ -278,7 +278,7 @@ def test_leader_that_cannot_evaluate_cron_emits_an_event_and_starts_no_job() -> 
     assert node.starts == []
 
 
-def test_exhausted_cron_expression_creates_no_more_occurrences() -> None:
+def test_cron_expression_with_no_future_times_creates_no_more_jobs() -> None:
     node = node_with(REPORT, calendar=lambda cron, time_ms: FIRST if time_ms < FIRST else None)
     advance_to(node, FIRST)
     node.finished(node.starts[0].job)
@@ -289,7 +289,7 @@ def test_exhausted_cron_expression_creates_no_more_occurrences() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_missed_occurrence_runs_although_a_new_node_recreated_the_schedule() -> None:
+def test_missed_cron_run_happens_even_if_a_new_node_has_recreated_the_schedule() -> None:
     cluster = Cluster()
     cluster.now_ms, cluster.calendar = START_MS, fake_cron
     with_journal = cluster.start("a", has_disk=True)

@@ -87,7 +87,7 @@ def test_one_report_can_finish_several_broadcasts() -> None:
     assert all(node.ask(AwaitResult(job)) == JobResult(job, SUCCESS, [ChildResult(ME, SUCCESS)]) for job in jobs)
 
 
-def test_member_skips_an_occurrence_while_it_runs_the_previous_occurrence() -> None:
+def test_member_skips_a_periodic_broadcast_while_it_still_runs_the_previous_broadcast() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (child,) = node.started_jobs
@@ -153,7 +153,7 @@ def test_enqueued_and_scheduled_broadcasts_do_not_cause_each_other_to_be_skipped
     assert len(node.starts) == 1  # and a pending enqueued broadcast does not block an occurrence
 
 
-def test_repeated_broadcast_skips_a_member_that_still_retries_the_earlier_child_job() -> None:
+def test_second_broadcast_with_the_same_id_skips_members_still_running_the_first() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
     child = child_job_id(job, ME.incarnation.node)

@@ -114,7 +114,7 @@ def test_step_that_maps_over_a_large_list_continues_after_a_failover() -> None:
     assert len(first) < 1.2 * count
 
 
-def test_step_that_may_already_have_started_continues_after_a_manual_retry() -> None:
+def test_workflow_continues_when_an_operator_retries_a_step_that_may_have_started() -> None:
     cluster = form_cluster("a", "b", "c", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)
     flow, request = enqueue_call(cluster, step(1), step(2, 1, task="once"))
@@ -135,7 +135,7 @@ def test_step_that_may_already_have_started_continues_after_a_manual_retry() -> 
     assert len(cluster.runs_of([once])) == 1
 
 
-def test_cleanup_step_waits_for_the_cleanup_it_depends_on() -> None:
+def test_cleanup_step_waits_for_an_earlier_cleanup_step_that_it_depends_on() -> None:
     def work(run: Run) -> tuple[Disposition, Outcome]:
         status = Status.FAILED if run.header.step is not None and run.header.step.number == 1 else Status.SUCCEEDED
         return (Disposition.DEAD if status is Status.FAILED else Disposition.DONE), Outcome(status, b"\xc0")

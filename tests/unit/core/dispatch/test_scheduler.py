@@ -129,7 +129,7 @@ def test_overdue_schedule_runs_once(fixed_rate: bool, scope: str) -> None:
     assert node.starts == []
 
 
-def test_occurrence_numbers_only_grow_and_determine_job_ids() -> None:
+def test_scheduled_runs_get_increasing_numbers_that_determine_their_job_ids() -> None:
     node = Node(TICK, capacity=1)
     base = START_MS // 1000
     for number in (1, 2, 3):
@@ -223,7 +223,7 @@ def test_stopping_a_task_twice_emits_one_event() -> None:
     assert node.events == []
 
 
-def test_next_occurrence_can_be_awaited_and_cancelled() -> None:
+def test_next_scheduled_run_can_be_awaited_and_cancelled() -> None:
     node = Node(TICK, capacity=1)
     (info,) = node.jobs()
     assert node.ask(AwaitResult(info.job)) is None
@@ -235,7 +235,7 @@ def test_next_occurrence_can_be_awaited_and_cancelled() -> None:
     assert following.run_at_ms == info.run_at_ms + 1000
 
 
-def test_stopping_a_task_notifies_callers_awaiting_next_occurrence() -> None:
+def test_stopping_a_schedule_notifies_callers_that_wait_for_its_next_run() -> None:
     node = Node(TICK, capacity=1)
     (info,) = node.jobs()
     node.ask(AwaitResult(info.job))
@@ -284,7 +284,7 @@ def test_cancelling_or_retrying_a_job_does_not_stop_its_schedule() -> None:
     assert not node.status().schedules[0].stopped
 
 
-def test_periodic_broadcast_stops_when_a_child_job_of_an_earlier_occurrence_fails() -> None:
+def test_periodic_broadcast_stops_when_a_child_job_of_an_earlier_run_fails() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
     (child,) = node.started_jobs
@@ -346,7 +346,7 @@ def test_stopped_schedule_stays_stopped_when_its_task_is_defined_again() -> None
     assert node.engine.deadline_ms() is None
 
 
-def test_leaving_node_runs_delayed_jobs_but_no_new_occurrences() -> None:
+def test_leaving_node_runs_delayed_jobs_but_starts_no_scheduled_runs() -> None:
     node = Node(TICK, MAIL, capacity=2)
     (running,) = node.enqueue("mail")
     (job,) = node.enqueue("mail", delay_ms=1500)

@@ -24,7 +24,7 @@ def executor_jobs(peer: Peer) -> list[JobId]:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_job_starts_after_one_frame_and_one_journal_write(count: int) -> None:
+def test_job_starts_after_one_network_message_and_one_journal_write(count: int) -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t", count)
     cluster.run(WRITE_DURATION_MS)
@@ -74,7 +74,7 @@ def test_started_job_is_recovered_from_the_workers_journal() -> None:
     assert [item.run.attempt for item in cluster.runs_of(jobs)] == [1, 2]
 
 
-def test_later_assignment_does_not_overtake_a_job_that_awaits_the_journal() -> None:
+def test_jobs_start_in_assignment_order_while_the_workers_journal_is_slow() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True, slots=2, run_duration_ms=50)
     jobs = a.put("t", 3)
     cluster.until(lambda: len(executor_jobs(b)) == 2)
@@ -84,7 +84,7 @@ def test_later_assignment_does_not_overtake_a_job_that_awaits_the_journal() -> N
     assert executor_jobs(b) == jobs
 
 
-def test_cancelling_one_job_that_awaits_the_journal_does_not_start_the_others() -> None:
+def test_cancelling_one_job_does_not_start_other_jobs_before_they_are_journaled() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 3)
@@ -97,7 +97,7 @@ def test_cancelling_one_job_that_awaits_the_journal_does_not_start_the_others() 
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_job_that_awaits_the_journal_starts_if_the_disk_is_full() -> None:
+def test_job_that_is_not_yet_journaled_starts_if_the_disk_is_full() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
     jobs = a.put("t")
@@ -106,7 +106,7 @@ def test_job_that_awaits_the_journal_starts_if_the_disk_is_full() -> None:
     assert executor_jobs(b) == jobs
 
 
-def test_job_that_awaits_the_journal_starts_when_a_stuck_backup_is_replaced() -> None:
+def test_job_that_is_not_yet_journaled_starts_after_a_stuck_backup_is_replaced() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
     stuck.can_write = False
@@ -117,7 +117,7 @@ def test_job_that_awaits_the_journal_starts_when_a_stuck_backup_is_replaced() ->
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_job_that_awaits_the_journal_starts_once_if_the_primary_dies() -> None:
+def test_job_that_is_not_yet_journaled_runs_exactly_once_if_the_primary_dies() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 2)
@@ -127,7 +127,7 @@ def test_job_that_awaits_the_journal_starts_once_if_the_primary_dies() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_job_awaiting_the_journal_never_starts_on_a_worker_declared_dead() -> None:
+def test_worker_that_was_declared_dead_does_not_start_jobs_it_was_still_journaling() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
@@ -142,7 +142,7 @@ def test_job_awaiting_the_journal_never_starts_on_a_worker_declared_dead() -> No
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
 
 
-def test_job_awaiting_the_journal_never_starts_on_a_worker_that_has_left() -> None:
+def test_worker_that_has_left_does_not_start_jobs_it_was_still_journaling() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t")

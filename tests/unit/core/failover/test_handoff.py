@@ -163,7 +163,7 @@ def test_schedule_stays_stopped_when_the_leader_leaves_immediately() -> None:
     assert successor.engine.shards.delayed.shard.schedules["tick"].stopped
 
 
-def test_node_that_left_reports_no_finished_jobs() -> None:
+def test_node_emits_no_job_finished_events_after_it_has_left() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=1_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 6)
@@ -401,7 +401,7 @@ def test_jobs_survive_if_the_successor_is_killed_during_the_handoff() -> None:
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("after_ms", [0, 1])
-def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int) -> None:
+def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(name: str, after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     primary = cluster.peers[name]
     (backup,) = (item for item in living(cluster) if item.incarnation in primary.engine.shards.own.backups)
@@ -447,7 +447,7 @@ def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: s
     assert live_jobs(cluster) <= 1  # at most one scheduled run
 
 
-def test_node_rejoining_during_takeover_accepts_new_primary() -> None:
+def test_node_that_rejoins_during_a_takeover_accepts_the_new_primary() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     a, b, c, d = cluster.peers.values()
     a.put("t", 30, delay_ms=1_000)
@@ -583,7 +583,7 @@ def test_cluster_has_one_leader_and_one_schedule_after_a_partition_heals(names: 
 
 
 @pytest.mark.parametrize("ahead_ms", [-20_000, 20_000])
-def test_outdated_occurrence_is_dropped_when_two_clusters_merge(ahead_ms: int) -> None:
+def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int) -> None:
     cluster = Cluster()
     a, b = cluster.start("a", "b"), cluster.start("b", "a", clock_offset_ms=ahead_ms)
     cluster.cut("a", "b")
@@ -778,7 +778,7 @@ def test_flapping_link_causes_no_failover() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_child_job_retried_on_a_dead_member_is_reported_as_lost() -> None:
+def test_retried_broadcast_job_is_reported_as_lost_if_its_target_member_is_dead() -> None:
     """The paused primary does not know that the member is dead, but the node that imports the job does."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a, b, c = cluster.peers.values()
@@ -988,7 +988,7 @@ def handoffs(peer: Peer) -> Handoffs:
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])
-def test_temporary_node_that_recovers_a_journal_never_receives_a_handoff(is_recovery_node: bool) -> None:
+def test_leaving_node_never_hands_its_jobs_to_a_temporary_journal_recovery_node(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", run_duration_ms=5, disks=True)
     primary = cluster.peers["a"]
     jobs = primary.put("t", 5, delay_ms=60_000)

@@ -69,7 +69,7 @@ def test_during_a_partition_only_the_original_primary_starts_at_most_once_jobs()
         assert peer.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_held_back_jobs_that_never_started_run_after_their_primary_returns() -> None:
+def test_unstarted_at_most_once_jobs_run_after_their_unreachable_primary_returns() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     remove_capacity(cluster, "a", "b", "c")
@@ -104,7 +104,7 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     assert state(successor, third) is JobState.DOUBTFUL
 
 
-def test_held_back_jobs_are_lost_if_their_primary_returns_without_them() -> None:
+def test_at_most_once_jobs_are_lost_if_their_primary_restarts_without_them() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)

@@ -226,7 +226,7 @@ def test_late_announcement_from_a_former_leader_is_ignored() -> None:
     assert ownership.owner == successor.incarnation
 
 
-def test_leader_with_the_lower_term_stays_leader_if_its_rival_dies_first() -> None:
+def test_leader_with_the_lower_term_wins_if_the_leader_with_the_higher_term_dies() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     member_list, _, ownership = ownership_with(best, other)

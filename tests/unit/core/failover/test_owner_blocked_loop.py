@@ -125,7 +125,7 @@ def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> 
     assert len(cluster.runs_of(jobs)) == 5
 
 
-def test_task_defined_while_the_leader_confirms_its_role_is_scheduled_afterwards() -> None:
+def test_task_defined_just_after_a_leader_stall_is_scheduled_once_leadership_is_confirmed() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)

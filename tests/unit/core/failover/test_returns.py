@@ -64,7 +64,7 @@ def primaries(cluster: Cluster, jobs: list[JobId]) -> set[str]:
     }
 
 
-def test_primaries_that_each_hold_a_longer_replica_of_the_other_never_deadlock() -> None:
+def test_two_primaries_do_not_deadlock_when_each_must_recover_jobs_from_the_other() -> None:
     cluster = Cluster()
     a = start(cluster, "a", "b", disk=journal_of(A, shard_with_jobs(A, 1, 1), shard_with_jobs(B, 11, 3)))
     b = start(cluster, "b", "a", disk=journal_of(B, shard_with_jobs(B, 11, 1), shard_with_jobs(A, 1, 3)))
@@ -88,7 +88,7 @@ def test_primary_recovers_lost_journal_entries_from_backup() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_backup_keeps_replica_until_primary_has_journaled_it() -> None:
+def test_backup_keeps_its_replica_until_the_restarted_primary_has_journaled_the_jobs() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     a.can_write = False
     cluster.until(lambda: any(jobs[0] in shard_log.shard for shard_log in a.engine.shards), 5_000)
@@ -109,7 +109,7 @@ def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> 
     assert a.runs == []
 
 
-def test_backup_takes_over_if_an_older_primary_ignores_the_returned_replica(
+def test_backup_takes_over_if_a_primary_of_an_older_release_ignores_the_replica(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
@@ -181,7 +181,7 @@ def next_boot(incarnation: Incarnation) -> Incarnation:
     return Incarnation(incarnation.node, incarnation.boot + 1, 0)
 
 
-def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
+def test_restarted_primary_accepts_only_a_complete_and_valid_replica_from_its_backup() -> None:
     shard, shard_id = shard_with_jobs(A, 1, 3), ShardId("own", A, 1)
     chunk = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
     last = replace(chunk, chunk=export_schedules(shard), last=True)

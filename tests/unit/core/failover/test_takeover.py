@@ -525,7 +525,7 @@ def test_gradual_import_of_large_shard_survives_interruptions(interruption: str)
     assert is_drained(cluster)
 
 
-def test_returning_primary_learns_that_large_shard_was_imported() -> None:
+def test_former_primary_learns_which_node_took_over_its_large_shard() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=30, limits=TINY)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 200)

@@ -90,7 +90,7 @@ def test_flood_from_one_customer_does_not_starve_others() -> None:
     assert max_concurrency(cluster.runs_of([*flood, *few])) == 2
 
 
-def test_paused_task_takes_no_permits_of_a_shared_limit() -> None:
+def test_paused_task_does_not_use_up_a_shared_concurrency_limit() -> None:
     shared = LimitSpec("stripe", running=2)
     charge, refund = (TaskSpec(name, limits=(shared,)) for name in ("charge", "refund"))
     cluster = cluster_with(charge, refund)

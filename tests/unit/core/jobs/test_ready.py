@@ -96,14 +96,14 @@ def test_task_without_a_worker_blocks_no_other_task(queue: ReadyQueue, ready: Re
     assert queue.take(9, ready, ALL) == [1, 2]
 
 
-def test_task_does_not_lose_its_turn_because_of_stale_job_ids(queue: ReadyQueue, ready: Ready) -> None:
+def test_task_keeps_its_turn_when_its_first_queued_jobs_are_no_longer_ready(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3))
     queue.push("news", 0, ids(11, 12))
     ready -= {JobId(1), JobId(2)}
     assert queue.take(9, ready, ALL) == [3, 11, 12]
 
 
-def test_id_queued_twice_is_taken_once(queue: ReadyQueue, ready: Ready) -> None:
+def test_job_id_that_is_queued_twice_is_dispatched_once(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 1))
     assert queue.take(3, ready, ALL) == [1, 2]
 
@@ -149,7 +149,7 @@ def queues(ready: Ready) -> ReadyQueues:
     return ReadyQueues(ready)
 
 
-def test_child_job_is_taken_only_by_its_member(queues: ReadyQueues) -> None:
+def test_child_job_of_a_broadcast_is_dispatched_only_to_its_target_member(queues: ReadyQueues) -> None:
     queues.push(CLEAN, ids(1), ME)
     queues.push(CLEAN, ids(2), OTHER)
     assert queues.take(9, ME, ALL) == [1]
@@ -158,7 +158,7 @@ def test_child_job_is_taken_only_by_its_member(queues: ReadyQueues) -> None:
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 4])
-def test_member_queue_and_shared_queue_take_turns(queues: ReadyQueues, batch_size: int) -> None:
+def test_broadcast_jobs_and_ordinary_jobs_are_dispatched_in_turns(queues: ReadyQueues, batch_size: int) -> None:
     queues.push(MAIL, ids(*range(50)), None)
     queues.push(CLEAN, ids(*range(100, 150)), ME)
     taken = [job for _ in range(24 // batch_size) for job in queues.take(batch_size, ME, ALL)]
@@ -167,14 +167,14 @@ def test_member_queue_and_shared_queue_take_turns(queues: ReadyQueues, batch_siz
     assert children == sorted(children)
 
 
-def test_member_queue_uses_the_slots_that_the_shared_queue_leaves_free(queues: ReadyQueues) -> None:
+def test_broadcast_jobs_fill_the_slots_that_ordinary_jobs_leave_free(queues: ReadyQueues) -> None:
     queues.push(MAIL, ids(1), None)
     queues.push(CLEAN, ids(11, 12, 13), ME)
     assert sorted(queues.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_id_queued_twice_in_a_member_or_shared_queue_is_taken_once(
+def test_broadcast_or_ordinary_job_that_is_queued_twice_is_dispatched_once(
     queues: ReadyQueues, target: Incarnation | None
 ) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
@@ -244,7 +244,7 @@ def test_jobs_become_due_in_order_and_never_early(waiting: DueTimes) -> None:
     assert queue.first_due_at_ms() == 30
 
 
-def test_outdated_due_time_is_skipped(waiting: DueTimes) -> None:
+def test_old_due_time_of_a_rescheduled_or_removed_job_is_ignored(waiting: DueTimes) -> None:
     queue = due_queue(waiting, (10, 1), (10, 2), (40, 1))
     del waiting[JobId(2)]
     assert queue.first_due_at_ms() == 40

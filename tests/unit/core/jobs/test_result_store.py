@@ -131,7 +131,7 @@ def imported(store: ResultStore) -> list[JobId]:
     return [job for job in (A, B, C, D) if store.was_imported(job)]
 
 
-def test_ids_of_imported_jobs_are_kept_while_the_old_primary_may_return(store: ResultStore) -> None:
+def test_ids_of_jobs_taken_over_are_remembered_while_the_former_primary_might_return(store: ResultStore) -> None:
     store.mark_imported([A, B])
     store.mark_imported([C])
     store.expire(1_000)

@@ -144,7 +144,7 @@ def test_size_and_state_counts_track_every_transition() -> None:
     assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
 
 
-def test_every_start_counts_as_an_attempt_but_not_always_as_a_try() -> None:
+def test_every_run_counts_as_an_attempt_but_some_runs_use_no_retry() -> None:
     shard = new_shard()
     shard.apply(put(A))
     for counted in (True, False, True):
@@ -273,7 +273,7 @@ def test_finished_job_is_reported_with_its_record() -> None:
     assert shard.results.outcome(A) is SUCCEEDED
 
 
-def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
+def test_finished_jobs_with_the_same_worker_header_and_status_are_reported_together() -> None:
     shard = new_shard(id_ttl_ms=10**6)
     shard.apply(put(A, B))
     shard.apply(replace(put(C), keyed=True))
@@ -468,7 +468,7 @@ def test_imported_results_supply_missing_child_outcomes() -> None:
     assert shard.results.child_outcomes(B) is shard.results.child_outcomes(C) is None  # these broadcasts never ran
 
 
-def test_retried_dead_child_job_becomes_a_standalone_job_on_the_same_member() -> None:
+def test_retrying_a_failed_broadcast_child_creates_a_standalone_job_on_the_same_member() -> None:
     shard = new_shard()
     local_child, _ = start_broadcast(shard)
     shard.apply(Assigned([local_child], ME))
@@ -502,7 +502,7 @@ def shard_with_schedule(*, fixed_rate: bool = False) -> CheckedShard:
     return shard
 
 
-def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
+def test_one_log_entry_both_advances_the_schedule_and_enqueues_its_job() -> None:
     shard = shard_with_schedule()
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     schedule = shard.schedules["tick"]
@@ -536,7 +536,7 @@ def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_due_time_postponed_while_an_occurrence_runs_is_kept(fixed_rate: bool) -> None:
+def test_schedule_keeps_a_due_time_that_was_postponed_during_a_run(fixed_rate: bool) -> None:
     shard = shard_with_schedule()
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(ScheduleStopped("tick"))
@@ -546,7 +546,7 @@ def test_due_time_postponed_while_an_occurrence_runs_is_kept(fixed_rate: bool) -
     assert shard.schedules["tick"].due_at_ms == 5000
 
 
-def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
+def test_child_job_of_a_periodic_broadcast_has_the_run_number_of_its_parent() -> None:
     shard = new_shard()
     shard.apply(ScheduleSet("clean", 100, False, 7, 1000))
     job = occurrence_id("clean", 8)

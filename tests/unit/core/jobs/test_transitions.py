@@ -120,7 +120,7 @@ def test_job_added_with_a_due_time_is_delayed() -> None:
     assert shard_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
 
 
-def test_job_released_from_doubt_before_its_due_time_becomes_delayed() -> None:
+def test_job_becomes_delayed_if_it_is_confirmed_as_unstarted_before_its_due_time() -> None:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
     shard.apply(DoubtCleared([JOB]))
@@ -130,7 +130,7 @@ def test_job_released_from_doubt_before_its_due_time_becomes_delayed() -> None:
     assert shard.take_due(50) == [JOB]
 
 
-def test_job_of_an_unreachable_primary_becomes_doubtful_when_a_worker_returns_it() -> None:
+def test_unassigned_job_is_marked_doubtful_if_its_unreachable_primary_might_start_it() -> None:
     shard = Shard("own", ME, 1, Limits())
     assigned = replace(DOUBTFUL_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
@@ -140,7 +140,7 @@ def test_job_of_an_unreachable_primary_becomes_doubtful_when_a_worker_returns_it
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])
-def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: JobState, kind: type[Entry]) -> None:
+def test_applying_a_state_transition_that_is_marked_as_ignored_is_rejected(state: JobState, kind: type[Entry]) -> None:
     shard = shard_with_job_in(state)
     assert not shard.allows(JOB, kind)
     assert_rejected(shard, ENTRIES[kind])

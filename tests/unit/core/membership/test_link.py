@@ -66,7 +66,7 @@ def test_lost_message_is_resent_with_exponential_backoff() -> None:
     assert intervals_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
 
 
-def test_new_message_after_outage_triggers_immediate_resend() -> None:
+def test_lost_message_is_resent_immediately_when_a_new_message_is_sent_after_an_outage() -> None:
     local, remote = pair()
     local.send_ping(1, 0)
     now_ms = 0
@@ -90,7 +90,7 @@ def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     assert [frame.reliable for frame in local.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
 
 
-def test_new_ack_extends_the_resend_timeout_by_the_measured_round_trip() -> None:
+def test_resend_timeout_grows_by_the_measured_round_trip_time_after_a_new_ack() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     local.send_ping(2, FAST_RESEND_MS)
@@ -123,7 +123,7 @@ def test_slow_round_trips_cause_no_resends() -> None:
         assert local.receive(ack_frames(number), now_ms) == []
 
 
-def test_piggybacked_ack_triggers_a_resend_only_after_the_timeout() -> None:
+def test_ack_attached_to_a_data_frame_causes_no_resend_before_the_timeout() -> None:
     local, remote = pair()
     local.send_ping(1, 0)
     assert not any(frame.reliable for frame in local.receive(remote.send_ping(1, 0), LAN.resend_ms - 1))
@@ -145,7 +145,7 @@ def test_unreliable_messages_follow_all_reliable_frames() -> None:
     ]
 
 
-def test_frame_without_receiver_carries_no_ack() -> None:
+def test_frame_that_names_no_receiver_is_not_treated_as_an_ack() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     assert local.receive([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []

@@ -75,7 +75,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
 
 
-def test_jobs_repeated_across_partition_get_higher_attempt_numbers() -> None:
+def test_job_that_runs_again_after_a_partition_gets_a_higher_attempt_number() -> None:
     """Every job runs. One that the minority had not started is started by the majority."""
     cluster = form_cluster(*NAMES, run_duration_ms=40, limits=MAJORITY)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 40)]
@@ -185,7 +185,7 @@ def test_single_node_has_a_majority_by_itself() -> None:
     assert isinstance(one.answer, Accepted)
 
 
-def test_node_that_can_send_but_not_receive_gets_no_lease() -> None:
+def test_node_that_can_send_but_not_receive_loses_its_majority_and_refuses_jobs() -> None:
     cluster = form_cluster("a", "b", "c", limits=MAJORITY, run_duration_ms=20)
     for other in "bc":
         cluster.cut(other, "a", both=False)  # a can send, but receives nothing

@@ -170,7 +170,7 @@ def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
         assert {event.cause for event in peer.events_of(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
 
 
-def test_refused_connection_marks_a_member_dead_if_no_peer_can_confirm_it() -> None:
+def test_member_that_refuses_connections_is_declared_dead_even_if_other_peers_are_silent() -> None:
     cluster, a, b, c = three()
     b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
@@ -310,7 +310,7 @@ def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
-def test_node_can_join_even_if_a_member_has_the_highest_join_number() -> None:
+def test_node_can_join_even_if_the_join_counter_has_reached_its_maximum() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -344,7 +344,7 @@ def test_suspended_node_is_first_suspected_and_then_declared_dead() -> None:
     }
 
 
-def test_briefly_suspended_node_clears_the_suspicion_against_it() -> None:
+def test_briefly_suspended_node_is_no_longer_suspected_after_it_resumes() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(4_500)
@@ -374,7 +374,7 @@ def test_stalled_node_confirms_its_membership_despite_slow_ping_replies() -> Non
     ]
 
 
-def test_node_declared_dead_rejoins_as_next_incarnation() -> None:
+def test_node_that_was_declared_dead_rejoins_with_a_new_incarnation() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(12_000)
@@ -474,7 +474,7 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
 # --- suspicion ----------------------------------------------------------------------------------------------------
 
 
-def test_suspected_node_repeats_its_denial_to_a_member_that_missed_it() -> None:
+def test_suspected_node_refutes_the_suspicion_again_if_a_member_missed_the_first_refutation() -> None:
     cluster, a, b, c = three()
     _send_suspicion(a, b, count=1)
     assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 2), (c.incarnation, 2)}
@@ -606,7 +606,7 @@ def test_second_node_with_the_id_of_a_live_node_is_rejected() -> None:
     assert c.events_of(IdentityTaken) == []
 
 
-def test_duplicate_node_that_started_alone_is_rejected_although_it_booted_first() -> None:
+def test_isolated_node_with_a_duplicate_id_is_rejected_even_if_it_booted_first() -> None:
     cluster, a, b, c = three()
     copy = Peer(cluster, "again", [], c.incarnation.boot - 1, node=c.incarnation.node)
     cluster.peers["again"] = copy

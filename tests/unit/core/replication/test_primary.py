@@ -90,7 +90,7 @@ def test_job_reports_from_one_loop_iteration_are_replicated_together() -> None:
     assert max(ends) >= 3
 
 
-def test_backup_finishes_jobs_if_primary_dies_after_first_frame() -> None:
+def test_backup_finishes_the_jobs_if_the_primary_dies_right_after_sending_them() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", run_duration_ms=500)
     jobs = a.put("t", 6)
     cluster.run(1)
@@ -100,7 +100,7 @@ def test_backup_finishes_jobs_if_primary_dies_after_first_frame() -> None:
 
 
 @pytest.mark.parametrize("options", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
-def test_job_starts_early_only_if_just_the_workers_replica_is_missing(options: dict[str, Any]) -> None:
+def test_job_waits_for_replication_unless_its_worker_is_the_only_missing_replica(options: dict[str, Any]) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", **options)
     jobs = a.put("t")
     cluster.run(1)
@@ -135,7 +135,7 @@ def test_jobs_assigned_before_replication_start_in_priority_order() -> None:
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs[::-1]
 
 
-def test_result_from_the_backup_is_returned_early_and_survives_failover() -> None:
+def test_result_of_a_job_that_ran_on_the_backup_survives_a_failover() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b")
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))

@@ -149,7 +149,7 @@ def test_job_receives_arguments_and_reports_encoded_result() -> None:
     asyncio.run(scenario())
 
 
-def test_job_returning_none_reuses_the_shared_outcome() -> None:
+def test_job_that_returns_none_reuses_a_constant_outcome_object() -> None:
     assert outcome_of(nothing).outcome is SUCCEEDED
 
 
@@ -530,7 +530,7 @@ def test_current_job_is_available_in_subtasks_but_not_outside_jobs() -> None:
         current()
 
 
-def test_executor_names_a_job_only_while_it_occupies_the_event_loop() -> None:
+def test_executor_reports_a_job_as_current_only_while_the_job_is_executing_code() -> None:
     async def scenario() -> None:
         seen: list[str | None] = []
         gate = asyncio.Event()

@@ -59,7 +59,7 @@ def test_world_writable_directory_is_refused(tmp_path: Path) -> None:
     DataDir(tmp_path).close()
 
 
-def test_node_locks_the_lowest_free_slot(tmp_path: Path) -> None:
+def test_node_locks_the_free_data_directory_with_the_lowest_number(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     warnings: list[str] = []
     locked = [lock_free_slot(root, warnings) for _ in range(3)]
@@ -73,7 +73,7 @@ def test_node_locks_the_lowest_free_slot(tmp_path: Path) -> None:
         item.close()
 
 
-def test_slot_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_directory_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     foreign_slot = tmp_path / "shop" / "0"
     foreign_slot.mkdir(parents=True)
     access, open_ = os.access, os.open
@@ -91,7 +91,7 @@ def test_slot_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.Mon
     assert (locked.folder.name, warnings) == ("1", [])
 
 
-def test_only_unlocked_slots_with_a_journal_are_listed(tmp_path: Path) -> None:
+def test_only_unlocked_data_directories_that_contain_a_journal_are_listed(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     locked = [lock_free_slot(root, []) for _ in range(3)]
     for item in locked[:2]:

@@ -73,7 +73,7 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     assert files(killed) == before
 
 
-def test_removed_journal_leaves_a_usable_slot(tmp_path: Path) -> None:
+def test_data_directory_can_be_reused_after_its_journal_is_removed(tmp_path: Path) -> None:
     root = tmp_path / "shop"
     locked = DataDir(root / "0")
     write_journal(locked.folder, writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2))).close()

@@ -106,7 +106,7 @@ def test_unfinished_message_is_detected_even_if_the_socket_is_never_empty(pair: 
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_limit_for_all_connections_can_close_a_connection_below_its_own_limit(
+def test_connection_below_its_own_byte_limit_is_closed_when_the_total_limit_is_exceeded(
     monkeypatch: pytest.MonkeyPatch, pair: Pair
 ) -> None:
     monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 6_000)

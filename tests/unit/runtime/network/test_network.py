@@ -123,7 +123,7 @@ def free_port() -> int:
     raise AssertionError("no two adjacent ports are free")
 
 
-def test_another_local_node_takes_the_shared_port_when_its_holder_stops() -> None:
+def test_another_local_node_takes_over_the_shared_port_when_the_listening_node_stops() -> None:
     async def main() -> None:
         known = f"tcp://127.0.0.1:{free_port()}"
         async with open_network(9) as outsider, AsyncExitStack() as first:
@@ -199,7 +199,7 @@ def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path)
     asyncio.run(main())
 
 
-def test_each_network_effect_is_executed() -> None:
+def test_network_executes_every_kind_of_command_from_the_engine() -> None:
     async def main() -> None:
         async with open_network(1) as one, open_network(2) as two:
             one.network.execute(SendToEndpoint(two.info.endpoint, one.ping(None, 1)))

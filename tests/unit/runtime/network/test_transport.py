@@ -469,7 +469,7 @@ def test_other_messages_on_the_heartbeat_socket_are_counted_and_dropped(parts: l
     run(main)
 
 
-def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None:
+def test_lost_connection_is_reported_for_every_incarnation_that_uses_the_same_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
         again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
@@ -545,7 +545,7 @@ def test_heartbeats_are_delivered_both_during_and_after_the_batching_interval(mo
     run(main)
 
 
-def test_disconnecting_one_incarnation_keeps_another_at_the_same_endpoint_connected() -> None:
+def test_two_incarnations_at_the_same_endpoint_are_disconnected_independently() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
         again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
