@@ -4,9 +4,10 @@ Every check happens before anything is queued, and an accepted job is never refu
 takeovers, handoffs and replicated entries bypass these checks. So a backup never refuses jobs: if it is nearly full and
 cannot be replaced, the primary refuses new jobs instead.
 
-Enqueueing is idempotent by job id, whether the first job is live, recently finished or part of the same call. A caller
-that lost the answer can repeat the call, and gets `Accepted` even if the queue is now full or the task is gone. This
-also holds for shards that were recently handed off, and for shards that are still being imported.
+Enqueueing the same job id twice adds only one job. This holds if the first job is unfinished, has finished recently, or
+is part of the same call. A caller that lost the answer can repeat the call, and gets `Accepted` even if the queue is
+now full or the task is gone. This also holds for shards that were recently handed off, and for shards that are still
+being imported.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _ID = itemgetter(0)
 
 
 class Admission:
-    """The component that accepts or refuses new jobs."""
+    """Checks new jobs against the node's limits, and then either stores the jobs in a shard or refuses them."""
 
     def __init__(
         self,
@@ -83,16 +84,18 @@ class Admission:
         self.is_closed = False  # The node accepts no more jobs.
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
-        """Remember a shard that this node has handed off, so that a repeated enqueue call for its jobs adds no
-        duplicates.
+        """Remember a shard that this node has handed off to another member.
+
+        A caller can repeat an enqueue call after the handoff. The remembered job ids prevent duplicate jobs.
         """
         self._handed_off.append((now_ms + TOMBSTONE_MIN_MS, shard))
         if len(self._handed_off) > HANDED_OFF_MAX_COUNT:
             self._handed_off.popleft()
 
     def expire(self, now_ms: int) -> None:
-        """Forget the shards that were handed off so long ago that no caller can still be repeating an enqueue call for
-        them.
+        """Forget the shards that this node handed off long ago.
+
+        They were kept only to recognize repeated enqueue calls, and callers have stopped repeating those calls by now.
         """
         while self._handed_off and self._handed_off[0][0] <= now_ms:
             self._handed_off.popleft()
@@ -159,10 +162,10 @@ class Admission:
         return validate_flow(call, self._specs, self._limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
-        """Append the jobs of a validated call to the log: either all of them or none.
+        """Append all jobs of a validated enqueue call to the log, or refuse the call and append nothing.
 
         Returns:
-            The answer, which the caller must receive only after replication, and the number of new jobs.
+            A pair `(answer, number of new jobs)`. Do not send the answer until the jobs are replicated.
         """
         new = self._new_jobs(call.jobs)
         if not new:
@@ -296,11 +299,13 @@ class Admission:
         return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
 
     def _definition_in_deploy(self, call: Enqueue) -> str:
-        """Return the task definition to store with new jobs while members have different parameters for the task.
+        """Return the description of the task's parameters that is stored with new jobs during a deploy.
 
-        This happens during a deploy. The definition lists exactly the arguments that the jobs have, so that old code
-        still gets the jobs that it can run. At other times, jobs store the task's whole signature, which costs nothing
-        per job and keeps all jobs of a task in one queue.
+        During a deploy, members can have different parameters for the same task. The result then lists only the
+        arguments that the jobs really pass, so members with old code still get the jobs that they can run.
+
+        At other times, jobs store the task's whole signature. That costs nothing per job, and keeps all jobs of a task
+        in one queue.
         """
         definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
@@ -309,7 +314,7 @@ class Admission:
 def _exceeds(used: int, extra: int, limit: int) -> bool:
     """Return whether `used + extra` exceeds `limit`, or `used` is already above `FULL_PERCENT` of the limit.
 
-    The primary uses the same threshold as its backups. So the primary refuses jobs because of its own limit, before its
-    replicas fill up other members.
+    A backup also counts as full at `FULL_PERCENT`. Because the threshold is the same, a primary starts to refuse jobs
+    before the replicas of its jobs fill up the other members.
     """
     return used + extra > limit or 100 * used // limit > FULL_PERCENT

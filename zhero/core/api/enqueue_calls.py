@@ -26,7 +26,7 @@ from .replies import Replies
 from .routing import Routing
 
 RELAYED_MAX_BYTES = 1024 * 1024
-"""The maximum size of a call that is forwarded to another member. The call must fit into a frame."""
+"""The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
 
 
 class EnqueueCalls:
@@ -79,7 +79,9 @@ class EnqueueCalls:
             size = _relayed_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
-                text = f"one call sends {size} bytes to the delayed queue; the limit is {RELAYED_MAX_BYTES}"
+                text = (
+                    f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call"
+                )
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
@@ -93,8 +95,8 @@ class EnqueueCalls:
         """Return whether this node, which is shutting down, can forward an enqueue call to the owner of the delayed
         queue.
 
-        The owner must be another member that is responsive and not stopping. The call must have only new jobs, and must
-        fit into a frame.
+        The owner of that queue must be another member, and must be responsive and not stopping. The call must have only
+        new jobs, and must fit into a frame.
         """
         owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
@@ -124,8 +126,8 @@ class EnqueueCalls:
     def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Enqueue the next job of a schedule that was created at runtime, and cancel the schedule's previous job.
 
-        Normally each job of such a schedule enqueues the next job. That call is refused if the calling job was replaced
-        or cancelled in the meantime.
+        Normally the running job of such a schedule makes this enqueue call. The call is refused if the running job was
+        replaced or cancelled in the meantime.
         """
         previous, (job, _) = log.shard.find_schedule_job(call.key), call.jobs[0]
         if (call.follows and previous not in (call.follows, job)) or (

@@ -59,10 +59,11 @@ def total_params_bytes(call: Enqueue) -> int:
 
 
 def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
-    """Yield the log entries that enqueue a workflow atomically: the job that represents the workflow, then its steps.
+    """Yield the log entries that enqueue a workflow atomically.
 
-    Steps without dependencies can start. All other jobs get a practically infinite delay, until their dependencies
-    finish.
+    The first entry is the job that represents the whole workflow. One entry for each step follows. Steps without
+    dependencies can start at once. Every other job gets a practically infinite delay, which ends when the job's
+    dependencies have finished.
     """
     ((flow, params),) = call.jobs
     last = len(call.steps)

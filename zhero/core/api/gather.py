@@ -1,7 +1,7 @@
 """Cluster-wide queries: send a call to all members and merge their answers.
 
-Each member answers for the shards of which it is the primary. The answers are merged when every member has answered or
-left, or after `Profile.answer_ms`. The merged answer names the members that did not reply.
+Each shard is covered by the answer of its primary. The answers are merged when every member has answered or left, or
+after `Profile.answer_ms`. The merged answer names the members that did not reply.
 
 At most `QUERIES_MAX_COUNT` queries are open. For any further query, this node answers alone and lists all other members
 as unreachable.
@@ -116,7 +116,7 @@ class Gather:
         return self._ref
 
     def is_listing(self, caller: Caller) -> bool:
-        """Return whether this node is still scanning its own jobs for a query of this caller."""
+        """Return whether this node is still listing its own jobs for a query that `caller` has made."""
         local = self._member_list.local.incarnation
         return any(item.caller == caller and local in item.awaiting for item in self._queries.values())
 
@@ -183,9 +183,9 @@ def _merge_answers(query: _Query) -> Answer:
 
 
 def _merge_found(lists: list[JobList], unreachable: list[str]) -> JobList:
-    """Merge the results of a job lookup from all members.
+    """Merge the answers of all members to a job lookup.
 
-    A live job takes precedence over a finished job with its id.
+    If an unfinished job and a finished job have the same id, the unfinished job is returned.
     """
     found: dict[JobId, JobInfo] = {}
     for info in [info for listing in lists for info in listing.jobs]:
@@ -222,8 +222,8 @@ def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
 def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> ClusterStatus:
     """Merge the members' answers to a status query.
 
-    The first answer is this node's own, and provides the list of members. For each member, the figures that the member
-    reports about itself take precedence.
+    The list of members comes from `statuses[0]`, which is this node's own answer. The details of each member, such as
+    its load, come from the member's own answer if there is one.
     """
     own = statuses[0]
     self_reports = {item.member.incarnation: item for status in statuses for item in status.members if item.is_self}

@@ -85,7 +85,7 @@ class JobCalls:
             self.route(caller, call, now_ms)
 
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
-        """Cancel a job of which this node is the primary. If the job is the next run of a schedule, skip that run."""
+        """Cancel a job whose primary is this node. If the job is the next run of a schedule, skip that run."""
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
@@ -103,10 +103,10 @@ class JobCalls:
             self._waiters.wait(caller, job, cancel=True)
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
-        """Cancel a live job, and return whether the cancellation has already taken effect.
+        """Cancel an unfinished job. Return True if the job is now cancelled, or False if it must be stopped first.
 
-        Return False for an assigned job or a broadcast. The workers are then asked to stop, and their results decide
-        the outcome.
+        A job that is assigned to a worker must be stopped first, and so must a broadcast. This method asks the workers
+        to stop, and the results that they report determine the final status.
         """
         shard = log.shard
         state = shard.state(job)
@@ -162,7 +162,11 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
-        """Run a dead letter again, or unblock an at-most-once job that an unreachable primary may have started."""
+        """Retry a job at a user's request.
+
+        The job is either a dead letter or a blocked at-most-once job. Such a job is blocked if its former primary is
+        unreachable and might already have started the job.
+        """
         log = self._shards.find_job(call.job)
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
@@ -191,10 +195,9 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
-        """Choose the member that retries a dead letter, if the job was part of a broadcast and its original member is
-        gone.
+        """Choose a new member to retry a failed child job of a broadcast, because the original member is gone.
 
-        Return None for any other job.
+        Return None if the original member is still there, or if the job is not part of a broadcast.
         """
         dead = log.shard.dead[job]
         if dead.target is None or dead.target in self._member_list:

@@ -38,7 +38,9 @@ class MinuteHistory:
         self._baseline = self._totals()
 
     def counts_for(self, task: str, now_ms: int) -> list[int]:
-        """Return the succeeded and failed counts of each minute as one flat list, current minute first.
+        """Return how many jobs succeeded and failed in each minute, starting with the current minute.
+
+        The list is flat: `[succeeded, failed, succeeded, failed, ...]`.
 
         An empty `task` sums the counts of all tasks.
         """

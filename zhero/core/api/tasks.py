@@ -3,11 +3,15 @@
 `MemberList.specs` is rebuilt when a member advertises its tasks, changes them or leaves. New jobs are then checked
 against the new definitions, and the owner of the delayed queue updates the schedules.
 
-Pause rules are sent together with a member's tasks. Jobs that match a pause rule are not started, and scheduled runs
-that become due while their task is paused are skipped.
+Pause rules are sent together with a member's tasks. Jobs that match a pause rule are not started. A scheduled run is
+skipped if it becomes due while its task is paused.
 
-Two problems are reported by an event: a task that members define differently, and a task that has waiting jobs but that
-no member defines. A problem is reported again only if it went away in between, or if the definitions have changed.
+This module emits an event for two problems:
+
+- Members define the same task differently.
+- A task has waiting jobs, but no member defines the task.
+
+Each problem is reported once. It is reported again only if it comes back, or if the definitions change.
 """
 
 from __future__ import annotations
@@ -63,8 +67,9 @@ class TaskTables:
         self._report_mixed()
 
     def refresh(self, now_ms: int) -> None:
-        """Recompute the tasks of the cluster and apply the pause rules, after a member has sent its tasks
-        or has left.
+        """Rebuild the cluster's list of tasks, and apply the pause rules.
+
+        Call this after a member has sent its tasks or has left.
         """
         old_specs = self._member_list.merge_specs()
         if old_specs != self._member_list.specs:
@@ -136,8 +141,9 @@ class TaskTables:
         self._mixed = set(self._member_list.mismatch_counts)
 
     def report_missing(self) -> None:
-        """Emit `TaskMissing` for each task that has waiting jobs but that no member defines,
-        unless already reported.
+        """Emit a `TaskMissing` event for each task that has waiting jobs but is not defined on any member.
+
+        A task that was already reported is not reported again.
         """
         self.may_have_missing_tasks = False
         missing = self._inspection.missing()

@@ -24,9 +24,10 @@ KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 
 
 def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """Return a deduplication key under which only jobs with byte-identical arguments are duplicates.
+    """Return a deduplication key that consists of the task name and the encoded arguments.
 
-    This is the default for an engine that cannot decode arguments.
+    Two jobs are then duplicates only if their arguments have identical bytes. An engine that cannot decode arguments
+    uses this function by default.
     """
     return task.encode() + b"\0" + params
 
@@ -54,7 +55,7 @@ class Deduplication(NamedTuple):
         return [*self.replaced, *puts]
 
     def answer(self, requested: list[tuple[JobId, bytes]]) -> Accepted:
-        """Return the answer for the caller that requested these jobs."""
+        """Return the `Accepted` answer to the enqueue call. For a duplicate, it has the id of the existing job."""
         return Accepted(
             self.jobs, any(job != requested_id for job, (requested_id, _) in zip(self.jobs, requested, strict=True))
         )
@@ -114,10 +115,10 @@ def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> J
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:
-    """Return the new due time of an existing job whose arguments a duplicate has replaced.
+    """Return the new due time of an existing job, after a duplicate has replaced the job's arguments.
 
-    The result is the duplicate's due time, limited by the rule's `max_wait_ms`. If the job is waiting for a retry, the
-    result is not earlier than that retry.
+    The job normally takes the due time of the duplicate, but waits at most `rule.max_wait_ms` in total. A job that is
+    waiting for a retry never becomes due before that retry.
     """
     record = shard.record_of(job)
     due_at_ms = deadline_after(now_ms, delay_ms) if delay_ms else 0
