@@ -41,11 +41,17 @@ from .shard_moves import ShardMoves
 from .start_gate import StartGate
 
 UNACKED_MAX_COUNT = 100_000
-"""Number of unacknowledged job results above which a worker drops the results for primaries that are gone."""
+"""The limit on job results that a worker keeps while it waits for their acknowledgement.
+
+Above this limit, the worker drops the results that belong to primaries that have died or left.
+"""
 FENCED_MAX_COUNT = 10_000
-"""Maximum number of shards that a worker remembers as being taken over. It rejects new jobs from these shards."""
+"""The maximum number of shards in a worker's list of shards that are being taken over.
+
+The worker rejects new jobs from the shards in this list.
+"""
 REJECTED_MAX_COUNT = 10_000
-"""Maximum number of jobs that a worker remembers having returned to their primary without starting them."""
+"""The maximum length of a worker's list of jobs that it sent back to a primary without starting them."""
 ASSIGNMENTS_PER_MESSAGE = 500
 
 
@@ -56,8 +62,8 @@ class Assignment:
     Attributes:
         shard_id: The shard of the job, or None if the run was abandoned and no primary needs its result.
         report: The result of the finished run. It is kept until the primary acknowledges it.
-        started_as_attempt: The attempt number that the executor knows, if the job was assigned again while it was
-            running. Otherwise 0.
+        started_as_attempt: The original attempt number, if the job was assigned again while it was running. Otherwise
+            0. The executor still uses this number.
         is_orphaned: Whether this node has declared the primary dead and no other node has taken over yet.
         is_unstoppable: Whether the executor cannot interrupt the run.
     """
@@ -75,7 +81,7 @@ class Assignments:
     """The jobs that are assigned to this node as a worker, and the results that their primaries have not acknowledged.
 
     Args:
-        shards: The shards of which this node is the primary.
+        shards: The shards whose primary is this node.
         start_gate: Passes the jobs of other primaries to the executor, and stops runs.
 
     Attributes:
@@ -115,7 +121,10 @@ class Assignments:
 
     @property
     def free_capacity(self) -> int:
-        """The number of jobs that this node can accept now, not counting slots that are offered to primaries."""
+        """The number of additional jobs that this node can accept now.
+
+        Slots that this node has already offered to a primary do not count as free.
+        """
         if self.is_closed or not self._majority.has_lease:
             return 0
         offers = self.flow_control.offered
@@ -164,7 +173,7 @@ class Assignments:
     # --- accepting jobs -----------------------------------------------------------------------------------------------
 
     def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
-        """Accept and start jobs that this node has assigned to itself, from a shard of which it is the primary."""
+        """Accept and start jobs that this node has assigned to itself from one of its own shards."""
         in_flight = self._in_flight
         self.flow_control.add_count(shard_id.primary, len(runs))
         to_start: list[Run] = []
@@ -179,10 +188,10 @@ class Assignments:
         self._outbox.start(to_start)
 
     def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
-        """Store an assignment, and append its run to `to_start`.
+        """Store a newly assigned job, and append it to `to_start`, the list of jobs for the executor.
 
-        If an earlier run of the same job is still in progress, the new run is queued instead. The caller must already
-        have counted the assignment in `flow_control`.
+        If an earlier attempt of the same job is still running, the new attempt is queued instead. The caller must
+        already have counted the assignment in `flow_control`.
         """
         run = assignment.run
         if run.number:
@@ -261,11 +270,10 @@ class Assignments:
         return rejected
 
     def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
-        """Try to use a run of the job that is already in progress for the new assignment `run`, instead of starting
-        again.
+        """Handle a job that is assigned again while it is still running here, by letting the running attempt continue.
 
-        This is allowed if the earlier assignment came from the same shard, from this node, or from a former member.
-        Return whether the existing run is used.
+        This avoids starting the job twice. It is allowed only if the earlier assignment came from the same shard, from
+        this node, or from a former member. Return True if the running attempt now serves the new assignment `run`.
         """
         assignment = self._in_flight.get(run.job)
         old = None if assignment is None else assignment.shard_id
@@ -289,9 +297,9 @@ class Assignments:
     # --- running and finishing ----------------------------------------------------------------------------------------
 
     def handle_started(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Record that the executor has started `jobs`, and return those jobs of which this node is the primary.
+        """Record that the executor has started `jobs`.
 
-        For the other jobs, a notification to their primary is queued.
+        Return the jobs whose primary is this node. For every other job, queue a notification to the job's primary.
         """
         local: list[JobId] = []
         for job in jobs:
@@ -307,7 +315,7 @@ class Assignments:
         return local
 
     def handle_progress(self, updates: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
-        """Handle the progress of running jobs, and return the updates for the jobs of which this node is the primary.
+        """Handle progress updates from running jobs. Return the updates of the jobs whose primary is this node.
 
         The other updates are queued for sending to their primaries.
         """
@@ -379,7 +387,10 @@ class Assignments:
         return local, unknown
 
     def _start_queued(self, job: JobId) -> None:
-        """Start a job that was queued until its earlier run had ended. Do nothing while this node lacks a majority."""
+        """Start a job that had to wait for its previous attempt to end.
+
+        Do nothing if majority mode is on and this node cannot reach a majority of the members.
+        """
         if self._majority.has_lease:
             assignment = self._in_flight[job] = self._queued.pop(job)
             self._outbox.start([assignment.run])
@@ -468,8 +479,9 @@ class Assignments:
             self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
-        """Return whether `job` is assigned to this node by the given shard, or has a result that is not acknowledged
-        yet.
+        """Return whether this worker has `job` from the given shard.
+
+        A finished job counts until the primary has acknowledged the job's result.
         """
         return any(
             (assignment := table.get(job)) is not None and assignment.shard_id == shard_id
@@ -477,8 +489,9 @@ class Assignments:
         )
 
     def resume_shard(self, shard_id: ShardId) -> None:
-        """Record that this node serves one of its shards again, so that the job results kept for that shard are
-        applied.
+        """Record that one of this node's shards is active again after it was suspended.
+
+        `take_local_reports` then returns the job results that were kept for the shard in the meantime.
         """
         self._newly_local.add(shard_id)
 
@@ -498,7 +511,7 @@ class Assignments:
     def answer_recovery_query(
         self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
     ) -> None:
-        """Send the jobs that a shard has assigned to this node to the member `to`, which is taking the shard over.
+        """Reply to the member `to`, which is taking over a shard, with the shard's jobs that this worker has.
 
         From now on, this node rejects new jobs from that shard. `successor` and `has_replica` are sent as the fields
         `into` and `has_replica` of `ActiveAssignments`.
@@ -536,7 +549,10 @@ class Assignments:
                 self._reports[shard_id] = finished
 
     def handle_shard_moved(self, message: ShardMoved) -> None:
-        """Attach this node's jobs from a moved shard to the new primary, and send it the unacknowledged job results."""
+        """Handle the news that a shard has moved to a new primary.
+
+        The shard's jobs on this worker now belong to the new primary. Unacknowledged job results are sent there again.
+        """
         source = message.shard_id
         destination = self.moves.record(source, message.into, is_partial=message.more)
         for table in (self._in_flight, self._queued):
@@ -559,10 +575,9 @@ class Assignments:
                     self._reports.setdefault(destination, []).append(assignment.report)
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
-        """Remove and return the unacknowledged job results for the shards of which this node has just become the
-        primary.
+        """Remove and return the unacknowledged job results of the shards that have just moved to this node.
 
-        If such a shard is already being handed off again, its results are kept for the next primary.
+        If this node is already handing such a shard off again, the results are kept for the next primary.
         """
         shard_ids, self._newly_local = (
             {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
@@ -576,7 +591,7 @@ class Assignments:
         return reports
 
     def forget_primary(self, primary: Incarnation, new: Incarnation | None) -> None:
-        """Drop the flow control state of a member that is gone, and cancel the takeovers that the member had begun.
+        """Forget a primary that is no longer a member, and cancel the shard takeovers that it had begun.
 
         The jobs that the member assigned to this node continue, and their results go to the next primary.
 
@@ -683,4 +698,4 @@ class Assignments:
                 if assignment.shard_id is not None:
                     counts[assignment.shard_id.primary] = counts.get(assignment.shard_id.primary, 0) + 1
         if counts != flow_control.counts:
-            raise Bug(f"assignment counts are {flow_control.counts}, expected {counts}")
+            raise Bug(f"the worker's job counts per primary are {flow_control.counts}, but should be {counts}")

@@ -2,7 +2,7 @@
 
 Each worker has a *virtual time*. An assignment advances it by `STRIDE / slots`, and the worker with the lowest virtual
 time is next. Jobs are therefore shared in proportion to slots, whatever the order in which results return. A worker
-without free capacity keeps its turn.
+without free capacity is passed over, but does not lose its place in the order.
 
 A node completes local jobs faster than remote ones, so it would run almost all of a burst of short jobs itself. To
 prevent this, no worker may get more than `LEAD_MAX_COUNT` jobs per slot ahead of another worker that responds quickly.
@@ -17,7 +17,11 @@ from ..lazy_dataclass import dataclass
 from ..schema.members import Incarnation
 
 STRIDE = 1_000_000
-"""The cost of one job in load balancing. Each assignment adds `STRIDE / slots` to the worker's `virtual_time`."""
+"""The cost of one job in load balancing, which uses the stride scheduling algorithm.
+
+Each assigned job adds `STRIDE / slots` to the worker's `virtual_time`. The worker with the lowest `virtual_time` gets
+the next job.
+"""
 RESPONSIVE_MS = 50
 """How long the dispatcher waits for a busy worker, so that the worker gets its fair share of jobs.
 
@@ -68,8 +72,10 @@ class WorkerStates(dict[Incarnation, WorkerState]):
     def lagging_workers(
         self, worker: Incarnation, with_capacity: Container[Incarnation], now_ms: int
     ) -> list[Incarnation]:
-        """Return the busy workers that have received far fewer jobs per slot than `worker`, and may be
-        free again soon.
+        """Return the busy workers that have received far fewer jobs per slot than `worker`.
+
+        Only workers that were active within the last `RESPONSIVE_MS` are returned, because they will probably be free
+        soon.
         """
         threshold = self[worker].virtual_time - LEAD_MAX_COUNT * STRIDE
         behind: list[Incarnation] = []

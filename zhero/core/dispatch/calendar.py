@@ -25,9 +25,9 @@ naming what is missing, if this process cannot evaluate the expression.
 """
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
-"""If the wall clock is set back by at most this much, cron tasks do not repeat the runs that they already had.
+"""The largest backward jump of the wall clock after which cron tasks do not repeat their earlier runs.
 
-After a larger step, the old time is assumed to have been wrong, and schedules continue from the new time. Debian's
+After a larger jump, the old time is assumed to have been wrong, and schedules continue from the new time. Debian's
 cron(8) uses the same limit.
 """
 CLOCK_MARGIN_MS = 5
@@ -85,10 +85,10 @@ class Calendar:
         return max(1, self.due_wall_ms(spec, time_ms) - self.wall_offset_ms + CLOCK_MARGIN_MS)
 
     def latest_due(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> int | None:
-        """Return the scheduled time of a cron task's most recent run that is due and later than `done_until_ms`, or
-        None.
+        """Return the time of a cron task's most recent run that is already due.
 
-        A binary search keeps the cost at about 40 evaluations, however long ago `done_until_ms` was.
+        Only runs after `done_until_ms` count. Return None if there is no such run. A binary search evaluates the cron
+        expression about 40 times, even if `done_until_ms` is very old.
         """
         wall_now_ms = self.wall_ms(now_ms)
         first = self.next_time(spec, done_until_ms)

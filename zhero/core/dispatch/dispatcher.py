@@ -40,9 +40,10 @@ from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32
-"""When several workers have free capacity, each gets 1/N of its free capacity per turn, and at least one job.
+"""Limits how many jobs a worker gets in one turn when several workers have free capacity.
 
-Only a worker that prefetches short jobs has enough capacity to get more than one job per turn.
+The worker gets its free capacity divided by this number, but at least one job. Only a worker that prefetches short jobs
+has enough capacity to get more than one job.
 """
 ASSIGN_MAX_COUNT = 1_000
 CHECK_MS = 5_000
@@ -58,9 +59,9 @@ class Dispatcher:
     """Assigns ready jobs to workers, and tracks each worker's capacity and its share of the jobs.
 
     Args:
-        flush_entries: Sends the pending log entries of a shard to its backups, so that they arrive before later
-            messages.
-        read_param: Reads the argument by which a limit is partitioned.
+        flush_entries: Sends a shard's pending log entries to the backups at once, ahead of later messages.
+        read_param: Reads one argument of a job. This is needed for limits that apply separately to each value of an
+            argument, such as a limit per customer.
     """
 
     def __init__(
@@ -156,8 +157,9 @@ class Dispatcher:
         return True
 
     def _next_worker(self, work: WorkKey, now_ms: int) -> Member | None:
-        """Return the worker whose turn it is to run a job of the task `work`, or None if no worker can take the job
-        now.
+        """Return the worker that is next in turn for a job, or None if no worker can take the job now.
+
+        `work` is the job's task name and task definition.
         """
         if not self._member_list.others:
             local = self._member_list.local
@@ -210,7 +212,10 @@ class Dispatcher:
         self._pending_work.dispatch = self._fairness_wait_until_ms is not None
 
     def _admit_limited(self, now_ms: int) -> bool:
-        """Move the jobs whose limits have a free permit to the ready queues, and return whether any job was moved."""
+        """Move jobs to the ready queues if their concurrency limits and rate limits now allow them to start.
+
+        Return whether any job was moved.
+        """
         has_admitted = False
         for log in self._shards.logs:
             if log.shard.has_queued and not log.is_frozen:
@@ -218,7 +223,7 @@ class Dispatcher:
         return has_admitted
 
     def _report_renamed_functions(self) -> None:
-        """Emit `FunctionMissing` if jobs will run another function than the one for which they were enqueued.
+        """Emit `FunctionMissing` if a task now has a different function than it had when its jobs were enqueued.
 
         The event is emitted once per missing function.
         """
@@ -229,7 +234,7 @@ class Dispatcher:
                 self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
-        """Return the task names and definitions of the jobs that are waiting only for a worker with free capacity."""
+        """Return a `(task name, task definition)` pair for each kind of job that is ready and needs a worker."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_queued and not log.is_frozen:
@@ -288,10 +293,10 @@ class Dispatcher:
                 break
 
     def _assign_to_backups(self, now_ms: int) -> None:
-        """Assign jobs that are not replicated yet to the shard's only backup, if it is that worker's turn.
+        """Save a round trip by assigning new jobs to the shard's backup before the jobs are replicated.
 
-        The assignment follows the log entry on the same ordered connection, so the backup stores each job before
-        running it.
+        This is done only if the shard has a single backup and that backup is the next worker in turn. The assignment
+        follows the log entry on the same ordered connection, so the backup stores each job before running it.
         """
         for log in self._shards.logs:
             for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
@@ -340,15 +345,16 @@ class Dispatcher:
         )
 
     def _charge(self, member: Member, count: int, capacities: dict[Incarnation, int]) -> None:
-        """Record that `count` jobs were assigned to `member`, both for load balancing and in `capacities`."""
+        """Record that `member` was given `count` jobs: increase its load and reduce its entry in `capacities`."""
         self._workers[member.incarnation].virtual_time += count * STRIDE // max(1, member.slots)
         capacities[member.incarnation] -= count
         if capacities[member.incarnation] <= 0:
             del capacities[member.incarnation]
 
     def _must_wait(self, incarnation: Incarnation, capacities: dict[Incarnation, int], now_ms: int) -> bool:
-        """Return whether a worker must get no jobs for now, so that a briefly busy worker can receive
-        its fair share.
+        """Return whether to delay new jobs for this worker, because another worker has received far fewer jobs.
+
+        The other worker is busy now but will probably be free soon. The delay lets it get its fair share.
         """
         must_wait = False
         for other in self._workers.lagging_workers(incarnation, capacities, now_ms):
@@ -446,9 +452,10 @@ class Dispatcher:
             self._start(log, worker, [job])
 
     def return_unsent(self, log: ShardLog, now_ms: int) -> None:
-        """Cancel the assignments that were not sent to their workers yet, before a shard is handed off.
+        """Take back the job assignments that were not sent to their workers yet. Call this before a shard handoff.
 
-        Otherwise the next primary would find that no worker has the job, and could not know that it never started.
+        Otherwise the next primary would see an assigned job that no worker has, and could not know whether the job had
+        started.
         """
         for job in reversed(self._unsent):  # in reverse, because each job goes to the front of the queue
             record = log.shard.records.get(job)
@@ -504,7 +511,7 @@ class Dispatcher:
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
     def check_often(self, now_ms: int) -> None:
-        """Look for lost assignments at short intervals from now on."""
+        """Check more frequently that workers still have their assigned jobs, because this node is shutting down."""
         self._check_ms = CHECK_DRAINING_MS
         self._check_at_ms = min(self._check_at_ms, now_ms + CHECK_DRAINING_MS)
 
@@ -543,10 +550,10 @@ class Dispatcher:
         return lost
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
-        """Yield, by shard, the jobs that are still assigned to this node although it sent them back without starting
-        them.
+        """Yield the jobs that this node's shards wrongly list as assigned to this node, grouped by shard.
 
-        This happens if the former primary handed its shard to this node before it received the returned jobs.
+        This node, as a worker, had sent these jobs back to their former primary without starting them. The former
+        primary handed its shard to this node before that message arrived.
         """
         if not self._has_missing_assignments:
             return
@@ -575,9 +582,10 @@ class Dispatcher:
 
     @property
     def _has_missing_assignments(self) -> bool:
-        """Whether this node's shards show more jobs as assigned to this node than its executor has.
+        """Whether this node's shards list jobs as assigned to this node that the local executor does not have.
 
-        This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
+        This happens if this node had no capacity for some jobs, and their primary handed off the shard before learning
+        that.
         """
         local = self._member_list.local.incarnation
         return (

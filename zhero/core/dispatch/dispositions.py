@@ -31,7 +31,7 @@ _CANCELLED = Outcome(Status.CANCELLED)
 
 
 class Dispositions:
-    """Applies the job results that workers report to the shards of which this node is the primary."""
+    """Takes the job results that workers report, and applies them to this node's shards."""
 
     def __init__(self, member_list: MemberList, waiters: Waiters, outbox: Outbox) -> None:
         self._member_list = member_list
@@ -39,7 +39,7 @@ class Dispositions:
         self._outbox = outbox
 
     def handle_started(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
-        """Mark those of `jobs` that are assigned to `worker` as running."""
+        """Mark `jobs` as running. Ignore any job that is not assigned to `worker`."""
         started: list[JobRecord] = []
         for job in jobs:
             assigned = log.shard.record(job)
@@ -128,7 +128,10 @@ class Dispositions:
         drop_superseded(log, returned)
 
     def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
-        """Apply the job results and returned jobs that arrived while the shard was suspended for a failover."""
+        """Apply the messages from workers that arrived while the shard was suspended for a failover.
+
+        Each message is either a job's result or a job that the worker sent back without starting it.
+        """
         buffered, log.buffered_reports = log.buffered_reports, {}
         returned: dict[Incarnation, list[JobId]] = {}
         for job, (worker, report) in buffered.items():
@@ -140,10 +143,10 @@ class Dispositions:
             self.handle_returned(log, worker, jobs, now_ms)
 
     def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
-        """Handle assigned jobs that `worker` does not have, because they were lost in a change of primary.
+        """Handle jobs that are listed as assigned to `worker`, but were lost when the shard's primary changed.
 
-        The jobs are requeued, unless they were cancelled, may run at most once, or are scheduled runs that a later run
-        has replaced.
+        The jobs are queued again, with three exceptions: cancelled jobs, at-most-once jobs, and scheduled runs that a
+        later run has replaced. Those jobs are finished instead.
         """
         requeued: list[JobId] = []
         for job in jobs:

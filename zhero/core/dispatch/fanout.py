@@ -21,18 +21,17 @@ from ..schema.values import JobState, Outcome, Status
 
 
 class FanOut:
-    """Creates one child job per member for each broadcast job, and finishes the broadcast when all children have
-    finished.
-    """
+    """Runs a broadcast job by creating one child job per member, and finishes it when all child jobs are done."""
 
     def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
         self._member_list = member_list
         self._shards = shards
 
     def process_pending(self, now_ms: int) -> None:
-        """Create the child jobs of the ready broadcast jobs, and finish the child jobs that their member cannot run.
+        """Split each ready broadcast job into one child job per member.
 
-        A broadcast whose task is paused, or is not defined on any member, keeps waiting.
+        A broadcast keeps waiting if its task is paused or is not defined on any member. This method also finishes each
+        child job whose member cannot run it.
         """
         for log in self._shards.logs:
             if log.is_frozen or not log.shard.has_broadcasts:
@@ -68,10 +67,10 @@ class FanOut:
         self._finish_if_complete(log, job, now_ms)
 
     def _finish_stranded(self, log: ShardLog, incarnation: Incarnation, now_ms: int) -> None:
-        """Finish the broadcast child jobs that wait for a member which lacks their task or is leaving.
+        """Finish a member's child jobs of broadcasts if the member does not have the task or is leaving the cluster.
 
-        No other member may run these jobs, so they would wait for ever. A job that has run before finishes as lost, and
-        the other jobs finish as skipped.
+        No other member is allowed to run these jobs, so they would wait for ever. A job that has run before gets the
+        status `LOST`. The other jobs get the status `SKIPPED`.
         """
         shard, member = log.shard, self._member_list.get(incarnation)
         if member is None:
@@ -97,7 +96,7 @@ class FanOut:
             log.append(Done(list(outcomes), list(outcomes.values()), now_ms))
 
     def handle_job_finished(self, log: ShardLog, finished_job: FinishedJob) -> None:
-        """Finish a broadcast if the job that has just finished was its last pending child."""
+        """Finish a broadcast if `finished_job` was the last of the broadcast's child jobs to finish."""
         if finished_job.record.parent:
             self._finish_if_complete(log, finished_job.record.parent, finished_job.at_ms)
 
@@ -108,7 +107,7 @@ class FanOut:
 
 
 def _is_busy(shard: Shard, member: Member, task: str) -> bool:
-    """Return whether `member` has not finished its part of an earlier scheduled broadcast of `task`."""
+    """Return whether `member` still has an unfinished job from an earlier scheduled broadcast of `task`."""
     return any(
         member.info.incarnation in children.pending.values()
         and shard.records[job].header.task == task

@@ -18,7 +18,7 @@ from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
 
 
 class FlowControl:
-    """Decides how many jobs each primary may assign to this worker at once. That number is the primary's *window*.
+    """Limits how many jobs each primary can assign to this worker at once. This limit is called the *window*.
 
     Attributes:
         counts: The number of assignments that this node holds from each primary. Zero counts are omitted.
@@ -37,15 +37,16 @@ class FlowControl:
         self.throttled: dict[Incarnation, None] = {}
 
     def add_count(self, primary: Incarnation, change: int) -> None:
-        """Change the number of jobs that `primary` has assigned to this node by `change`, which may be negative."""
+        """Add `change` to the count of jobs that `primary` has assigned to this node. `change` can be negative."""
         count = self.counts.pop(primary, 0) + change
         if count:
             self.counts[primary] = count
 
     def next_window(self, primary: Incarnation, *, is_closed: bool) -> int | None:
-        """Return how many jobs `primary` may have assigned to this node, now that some of its jobs have finished.
+        """Return the new limit on how many jobs `primary` can assign to this node at once.
 
-        None means as many jobs as this node has slots. `is_closed` is true if this node accepts no new jobs.
+        Call this after some jobs of that primary have finished. None means that the limit is this node's number of
+        slots. `is_closed` is true if this node accepts no new jobs.
         """
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
@@ -54,7 +55,7 @@ class FlowControl:
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
     def throttle(self, primary: Incarnation) -> int:
-        """Allow `primary` no more jobs on this node than it has assigned now, and return that number."""
+        """Stop `primary` from assigning more jobs to this node. Return how many jobs it has assigned now."""
         self.throttled[primary] = None
         return self.counts.get(primary, 0)
 
@@ -110,6 +111,6 @@ class FlowControl:
         self.offered.clear()
 
     def reset_after_rejoin(self) -> None:
-        """Remove all restrictions on the primaries after this node has rejoined. They now see it as a new member."""
+        """Let all primaries assign jobs to this node freely again, because this node has rejoined as a new member."""
         self.cancel_offers()
         self.throttled.clear()

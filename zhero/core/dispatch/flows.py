@@ -62,8 +62,9 @@ NO_VALUE_CODEC = ValueCodec(lambda params, step_input: params, lambda values: EN
 
 
 def revive_flow(log: ShardLog, flow: JobId) -> None:
-    """Return a failed workflow from the dead letters to the waiting state, because one of its steps
-    is being retried.
+    """Reactivate a failed workflow, because one of its steps is being retried.
+
+    The workflow is removed from the dead letters and waits for its steps again.
     """
     if flow in log.shard.dead:
         log.append(Revived(flow))
@@ -105,8 +106,10 @@ class WorkflowRunner:
         return any(log.shard.steps.changed for log in self._shards.logs)
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
-        """Advance each workflow in the shard that has changed jobs, or work left over from an
-        earlier loop iteration.
+        """Advance the workflows in a shard.
+
+        Only two kinds of workflow are processed: those whose jobs have changed, and those that an earlier call could
+        not process completely.
         """
         steps = log.shard.steps
         if log.is_frozen or not self._has_all_jobs():
@@ -159,9 +162,9 @@ class WorkflowRunner:
                 return
 
     def _resume_retried(self, log: ShardLog, flow: JobId) -> None:
-        """Resume a workflow if a user has retried one of its dead letters.
+        """Resume a failed workflow if a user has retried one of its failed jobs.
 
-        If the user retries the job that represents the whole workflow, all failed steps are retried.
+        If the user retried the job that represents the whole workflow, all failed steps are retried.
         """
         shard = log.shard
         jobs = list(shard.steps.jobs[flow])
@@ -209,7 +212,10 @@ class WorkflowRunner:
         return ENCODED_NONE if record is None or not record.is_completed_step else result_of(record)
 
     def _inputs(self, shard: Shard, graph: WorkflowGraph, step: StepSpec, exclude: str = "") -> list[tuple[str, bytes]]:
-        """Return the names and values of the arguments of `step` that come from other steps, except `exclude`."""
+        """Return the `(name, encoded value)` pairs of the arguments that `step` receives from other steps.
+
+        The argument named `exclude` is left out.
+        """
         values: list[tuple[str, bytes]] = []
         for step_input in step.inputs:
             if step_input.name != exclude:
@@ -230,7 +236,7 @@ class WorkflowRunner:
         max_bytes = self._limits.payload_max_bytes
         if len(params) > max_bytes:
             reason = (
-                f"the arguments with the results of earlier steps are {len(params)} bytes, more than the "
+                f"the step's arguments, including the results of earlier steps, are {len(params)} bytes, more than the "
                 f"{max_bytes} allowed"
             )
             self._reject_step(
@@ -311,7 +317,10 @@ class WorkflowRunner:
     # --- finishing a workflow -----------------------------------------------------------------------------------------
 
     def _fail(self, log: ShardLog, flow: JobId, graph: WorkflowGraph, now_ms: int) -> None:
-        """Fail a workflow in which no step can run any more. The waiting steps are kept, in case a user retries it."""
+        """Mark a workflow as failed, because none of its steps can run any more.
+
+        The waiting steps are kept, so that a user can retry the workflow.
+        """
         shard = log.shard
         if flow in shard.dead:
             return

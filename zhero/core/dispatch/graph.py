@@ -18,9 +18,9 @@ from ..schema.values import Failure, JobState
 from ..schema.workflows import StepSpec
 
 STEP_FAILED = "StepFailed"
-"""The failure kind of a workflow in which a step has failed."""
+"""The value of `Failure.kind` for a workflow that failed because one of its steps failed."""
 CANNOT_START = "CanNotBegin"
-"""The failure kind of a workflow step that cannot start because the results of earlier steps are invalid."""
+"""The value of `Failure.kind` for a workflow step that cannot start because earlier steps returned invalid results."""
 
 
 class WorkflowGraph:
@@ -36,7 +36,8 @@ class WorkflowGraph:
             yet.
         cleanups: The steps that run even if their dependencies fail.
         ready: The steps that can start now.
-        unqueued_elements: For each such step, the list elements that have no job yet, in reverse order.
+        unqueued_elements: For each step that runs one job per list element: the elements that have no job yet, in
+            reverse order.
     """
 
     __slots__ = (
@@ -88,9 +89,10 @@ class WorkflowGraph:
         self.ready.extend([number for number, needs in self.blocked.items() if number and not needs])
 
     def apply_changes(self, flow: JobId, changed: Iterable[JobId]) -> list[JobRecord] | None:
-        """Update the graph for the `changed` jobs, and return the records of the jobs among them that have succeeded.
+        """Update the graph after the jobs in `changed` have changed their state.
 
-        Return None if a change cannot be applied in place, so that the graph must be rebuilt.
+        Return the records of the changed jobs that have succeeded. Return None if the graph cannot be updated in place
+        and must be rebuilt.
         """
         shard, succeeded = self.shard, list[JobRecord]()
         for job in changed:
@@ -145,14 +147,15 @@ def record_of(shard: Shard, job: JobId) -> JobRecord:
 
 
 def _never_started(record: JobRecord) -> bool:
-    """Return whether a workflow step is being retried after it could not start because of invalid arguments."""
+    """Return whether this workflow step was retried after invalid arguments had prevented it from starting."""
     return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
 def could_not_start(failure: Failure | None) -> bool:
     """Return whether `failure` means that a workflow step could not be started.
 
-    An exception with the same name that task code has raised is recognized by its traceback, and does not count.
+    Task code could raise an exception that is also named "CanNotBegin". Such a failure has a traceback, and the result
+    for it is False.
     """
     return failure is not None and failure.kind == CANNOT_START and not failure.traceback
 

@@ -1,9 +1,9 @@
-"""Routing of job results to this node's shards, and of finished jobs to the components that need them.
+"""Applies job results to this node's shards, and notifies other components when jobs finish.
 
 A result, called a *report*, comes from this node's executor or from another member. The result is applied only if this
-node currently serves the shard that the report names. The worker's capacity in the same message is always recorded.
-When a job finishes, this module updates the counters, emits the event, and notifies waiting callers, broadcasts and
-schedules.
+node currently serves the shard that the report names. The same message also states the worker's capacity, which is
+recorded in every case. When a job finishes, this module updates the counters, emits the event, and notifies waiting
+callers, broadcasts and schedules.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from .scheduler import Scheduler
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000
-"""How long after a member has joined this node keeps results of unknown jobs.
+"""How long this node keeps job results that belong to no known job, counted from when the last member joined.
 
-During this time, the new member may still hand off a shard that contains those jobs.
+During this time, the new member might still hand this node a shard that contains those jobs.
 """
 
 
@@ -103,9 +103,9 @@ class ReportRouter:
             self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
 
     def _is_obsolete(self, shard: Shard, job: JobId, worker: Incarnation) -> bool:
-        """Return whether `worker` is running a job that is no longer assigned to it.
+        """Return whether `job`, which `worker` is running, is no longer assigned to that worker.
 
-        For an unknown job, return False, because the job's shard may be moving to this node.
+        Return False for an unknown job, because the job's shard might be moving to this node.
         """
         record = shard.record(job)
         return (record is None or record.worker != worker) and _is_known(shard, job)
@@ -137,8 +137,9 @@ class ReportRouter:
             self._dispositions.handle_reports(log, sender, reports, now_ms)
 
     def retry_early_reports(self, now_ms: int) -> None:
-        """Apply the results that arrived before their jobs did, if the jobs have arrived now or the wait
-        has timed out.
+        """Try again to apply the job results that arrived before this node knew their jobs.
+
+        A result is applied if its job has arrived in the meantime, or if the wait for the job has timed out.
         """
         if self._early_until_ms is None:
             return
@@ -158,9 +159,7 @@ class ReportRouter:
             self._early_until_ms = None
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which to stop waiting for jobs whose results arrived first, or None if there are no such
-        results.
-        """
+        """Return the deadline for job results that arrived before their jobs, or None if there are no such results."""
         return self._early_until_ms
 
     def handle_returned(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:
@@ -188,8 +187,7 @@ class ReportRouter:
     # --- finished jobs ------------------------------------------------------------------------------------------------
 
     def process_pending(self, log: ShardLog, now_ms: int) -> bool:
-        """Notify the other components of the shard's jobs that have finished or moved to another shard since the last
-        call.
+        """Notify the other components about jobs that have finished or left the shard since the last call.
 
         Returns:
             Whether new entries may have been appended, so that the engine must process pending work again.
@@ -265,7 +263,7 @@ class ReportRouter:
         outcome: Outcome,
         child_outcomes: dict[Incarnation, Outcome] | None,
     ) -> None:
-        """Send the result of a job to the waiting callers as soon as it would survive a failover."""
+        """Send a job's result to the waiting callers, as soon as a failover can no longer lose the result."""
         # If the only backup ran the job, it keeps its report until the ack and would use it in a takeover. That makes a
         # commit unnecessary, unless a journal must have the result too.
         has_succeeded = outcome.status is Status.SUCCEEDED and child_outcomes is None
@@ -281,7 +279,9 @@ class ReportRouter:
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:
-    """Keep a job's result while its shard is suspended for a failover, in case this node resumes the shard.
+    """Store a job's result while the job's shard is suspended for a failover.
+
+    The result is applied later if this node resumes the shard.
 
     A `report` of None means that the worker returned the job without starting it.
     """

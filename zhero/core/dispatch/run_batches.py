@@ -1,4 +1,4 @@
-"""Packing of assigned jobs into `AssignJobs` messages, in batches of runs that share their metadata."""
+"""Packs assigned jobs into `AssignJobs` messages. Jobs with the same metadata are sent as one batch."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ MESSAGE_MAX_BYTES = 128 * 1024
 
 
 def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
-    """Group the assigned `jobs`, in order, into batches for sending.
+    """Group `jobs` into batches for sending to a worker, without changing their order.
 
-    Consecutive jobs with equal metadata share a batch.
+    Consecutive jobs share a batch if they have the same metadata, such as the task and the attempt number.
     """
     batches: list[AssignmentBatch] = []
     in_flight_batches, in_flight_jobs, occurrences = shard.in_flight_batches, shard.in_flight_jobs, shard.occurrences

@@ -9,7 +9,10 @@ from __future__ import annotations
 from ..schema.members import ShardId
 
 MOVES_MAX_COUNT = 10_000
-"""Maximum number of merged shards whose destination a node remembers. The oldest merge is forgotten first."""
+"""The maximum number of shard moves that a node remembers. The oldest move is forgotten first.
+
+In a move, a failover or a handoff merges one shard's jobs into another shard.
+"""
 
 
 class ShardMoves:
@@ -27,7 +30,10 @@ class ShardMoves:
         self.partial: dict[ShardId, None] = {}
 
     def record(self, source: ShardId, destination: ShardId, *, is_partial: bool) -> ShardId:
-        """Remember that `source` has moved into `destination`, and return the shard that has its jobs now."""
+        """Record that the jobs of shard `source` have moved to shard `destination`.
+
+        Return the shard that has these jobs now. It differs from `destination` if that shard has moved too.
+        """
         self.destinations[source] = destination
         # Another member may already have reported that the destination has moved as well.
         current = self.resolve(source)
@@ -53,7 +59,7 @@ class ShardMoves:
         return shard_id
 
     def sources_of(self, shard_id: ShardId) -> list[ShardId]:
-        """Return the shards that are known to have moved completely into `shard_id`."""
+        """Return the former shards whose jobs have all been moved into the shard `shard_id`."""
         return [
             source
             for source in self.destinations

@@ -34,8 +34,9 @@ class StartGate:
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
     def start(self, runs: list[Run], shard_id: ShardId, index: int) -> None:
-        """Start `runs` as soon as this node has stored the shard's log entry `index`, but not before earlier waiting
-        runs.
+        """Start the jobs in `runs` as soon as this node has stored entry `index` of the shard's log.
+
+        Jobs start in order, so these jobs also wait for all jobs that are already waiting.
         """
         if self.waiting or (index and not self._is_acked(shard_id, index)):
             self.waiting.append((shard_id, index, runs))
@@ -54,9 +55,10 @@ class StartGate:
                 self._outbox.start(runs)
 
     def stop(self, job: JobId) -> None:
-        """Stop a job. If the job is still waiting here, pass it to the executor first.
+        """Ask the executor to stop a job.
 
-        The executor then reports the job as stopped without starting it.
+        A job that has not been passed to the executor yet is passed to it first. The executor then reports the job as
+        stopped, without starting it.
         """
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])

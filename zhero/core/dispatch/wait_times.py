@@ -23,7 +23,7 @@ class WaitTimes:
         self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(DURATION_BUCKETS_MS) + 2))
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
-        """Add the wait times of jobs that have just been assigned to the histograms."""
+        """Record in the histograms how long `jobs` waited for a worker. Call this when the jobs are assigned."""
         claims = shard.in_flight_batches
         previous: InFlightBatch | JobRecord | None = None
         cells: list[int] = []

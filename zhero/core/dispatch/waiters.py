@@ -88,8 +88,10 @@ class Waiters:
         return job in self._waiters
 
     def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:
-        """Unregister the callers that wait for jobs of a shard that has moved, and return `(caller, job, cancel)`
-        tuples.
+        """Remove and return all callers that are waiting for a job in this shard, because the shard has moved.
+
+        Each item is `(caller, job, cancel)`. `cancel` is true if the caller waits for a cancellation and not for a
+        result.
         """
         taken: list[tuple[Caller, JobId, bool]] = []
         for job in [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]:
@@ -110,7 +112,10 @@ class Waiters:
         self.handle_job_finished(job, Outcome(Status.CANCELLED), None)
 
     def handle_moved(self, job: JobId) -> None:
-        """Reply to the callers that wait for a job that has left this shard with an unknown outcome."""
+        """Reply to the callers that are waiting for `job`, after the job has been removed from this shard.
+
+        This node does not know the job's outcome, so a caller that waits for the result receives "unknown job".
+        """
         for caller, cancel in self._waiters.pop(job, ()):
             del self._job_by_caller[caller]
             self._outbox.reply(caller, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
@@ -127,8 +132,9 @@ class Waiters:
                 self._outbox.reply(caller, self._build_result(job, outcome, child_outcomes))
 
     def handle_cannot_cancel(self, job: JobId) -> None:
-        """Reply with a failure to the callers that tried to cancel `job` or its parent, because the job cannot be
-        stopped.
+        """Notify the callers that tried to cancel `job` that the job cannot be stopped.
+
+        If `job` is part of a broadcast, the callers that tried to cancel the broadcast are notified too.
         """
         for log in self._shards:
             record = log.shard.records.get(job)
