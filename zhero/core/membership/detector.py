@@ -47,7 +47,7 @@ INDIRECT_PING_COUNT = 3
 RELAYED_CHECKS_MAX_COUNT = 1_000
 """Maximum number of liveness checks that this node runs on behalf of other members. Further requests get no reply."""
 LAG_RECOVERY_FACTOR = 2
-"""How long a member keeps counting as stalled after its event loop has recovered, as a multiple of `lag_ms`."""
+"""After a member's event loop has recovered, the member still counts as stalled for `lag_ms` times this factor."""
 PROBE_INTERVAL_MS = 1_000
 """Minimum time between two attempts to open a test TCP connection to the same member."""
 
@@ -71,13 +71,13 @@ class _PingCheck:
 
 @dataclass(slots=True)
 class _ConnectCheck:
-    """A probe of a member's address with a plain TCP connect.
+    """A test of whether a member's address still accepts TCP connections.
 
     Attributes:
-        was_refused: Whether the connect was refused. If so, the check waits until `expires_at_ms` for another member to
-            confirm the result.
-        retry_at_ms: When to repeat a connect that was refused once.
-        is_second_attempt: Whether the connect has been repeated.
+        was_refused: Whether the connection was refused. If so, the check waits until `expires_at_ms` for another member
+            to confirm the result.
+        retry_at_ms: When to try again after the first refused connection.
+        is_second_attempt: Whether the connection attempt has been repeated.
     """
 
     ref: int
@@ -183,9 +183,9 @@ class FailureDetector:
         self._outbox.emit(MembershipConfirmed())
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """If this node is waiting for its peers to confirm its membership, ask them again.
+        """Ask the peers again whether this node is still a member, if that question is still unanswered.
 
-        The node has rejoined, and replies to earlier requests apply only to its old incarnation.
+        Call this after the node has rejoined. Replies to the earlier question apply only to the node's old incarnation.
         """
         if self._confirmation_ref:
             self._mark_unconfirmed(now_ms)
@@ -454,7 +454,7 @@ class FailureDetector:
         self._start_probe(member, now_ms)
 
     def _reject_rival(self, rival: MemberInfo, member: Member) -> None:
-        """Notify the process `rival` that it must stop, because the live `member` already uses the same node id."""
+        """Order the process `rival` to stop, because a live member (`member`) already uses the same node id."""
         self._outbox.add_effect(
             SendToEndpoint(rival.endpoint, Frame(self._swim.local_incarnation, None, [IdentityInUse(member.info)]))
         )

@@ -1,8 +1,8 @@
 """Joining a cluster, and merging member lists that differ.
 
 A seed is the address of a node that may be a member. A new node sends `SyncMembers` as a join request to two seeds, and
-then to more, until a member admits it. The member replies with its member list and with the new node's join number,
-which is one more than the highest that it knows.
+then to more, until a member admits it. The member replies with its member list and with the new node's *join number*,
+which gives the order of joining. That number is one more than the highest join number that the member knows.
 
 If several nodes start together and find no member, the node that started first bootstraps the cluster, once every seed
 has replied or `SEED_WAIT_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it
@@ -47,13 +47,15 @@ BOOTSTRAP_DELAY_MS = 400
 SEED_WAIT_MS = 1_200
 """How long a starting node waits for a reply from every seed address before it may found a new cluster."""
 DEFER_TO_OLDER_MS = 2_500
-"""How long a starting node waits before it founds a cluster, if it knows of another node that started earlier.
+"""How long a starting node waits for an older starting node to create the cluster, before creating one itself.
 
-The older node should found the cluster, but replies are slow when many nodes start together. The wait restarts with
-each join request from the older node.
+The node that started first should create the cluster, but replies are slow when many nodes start together. The wait
+restarts with each join request from the older node.
 """
 SOLO_GRACE_MS = 250
-"""Extra time to wait for replies before a node starts a cluster alone, if its event loop was blocked.
+"""How much longer a starting node waits for replies to its join requests if its event loop was blocked.
+
+Without a reply, the node then starts a cluster alone.
 
 The loop counts as blocked if the `solo_after_ms` timer fires late by at least this much.
 """
@@ -62,9 +64,9 @@ DEAD_RETRY_MAX_COUNT = 8
 SYNCS_PER_HEARTBEAT = 4
 """Maximum number of member list exchanges that a node starts per heartbeat interval."""
 SYNC_MS_PER_MEMBER = 20
-"""Minimum time between two exchanges of member lists, for each member in the cluster.
+"""This value times the number of members is the minimum interval between two exchanges of member lists.
 
-The time grows with the cluster, because a larger cluster has longer lists and more exchanges.
+The interval grows with the cluster, because a larger cluster has longer lists and more exchanges.
 """
 
 
@@ -189,8 +191,9 @@ class Joining:
             self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
 
     def withdraw(self) -> None:
-        """Send a leave message to the seeds that have not answered a join request, in case they have admitted this
-        node.
+        """Send a leave message to each seed address that has not answered this node's join request.
+
+        The node at such an address might have admitted this node already.
         """
         known = {member.info.endpoint for member in self._member_list.others}
         for endpoint in self._contacted_seeds:
@@ -242,16 +245,20 @@ class Joining:
             self._outbox.send(sender, self._make_sync(wants_reply=False))
 
     def introduce_to(self, info: MemberInfo) -> None:
-        """Send this node's member list to an unknown node that already counts this node as a member."""
+        """Send this node's member list to a node that knows this node, but that this node does not know yet."""
         if not self._swim.has_left:
             self._send_to_endpoint(info.endpoint, self._make_sync(wants_reply=True))
 
     def _handle_duplicate_identity(self, sender: Incarnation, message: SyncMembers) -> None:
-        """Handle a member list from another process that uses this node's id, and decide which process must stop.
+        """Decide which process must stop when another process uses the same node id as this process.
 
-        If the other process is still joining, it is rejected. If both are members, the process that knows fewer members
-        must stop; in a tie, the process that started later. If this node must stop, it sends its member list, which
-        makes the other process reject this node.
+        `message` is the other process's member list. The rules are:
+
+        - If the other process is still joining, it must stop.
+        - If both processes are members, the process that knows fewer members must stop.
+        - In a tie, the process that started later must stop.
+
+        If this process must stop, it replies with its own member list. The other process then rejects this process.
         """
         is_rival = sender.node == self._swim.local_incarnation.node and sender.boot != self._swim.local_incarnation.boot
         if not (is_rival and message.updates and self.is_member):
@@ -330,8 +337,9 @@ class Joining:
     # --- members that were declared dead ------------------------------------------------------------------------------
 
     def notify_dead_sender(self, departed: DepartedMember, now_ms: int) -> None:
-        """Notify a node that is still sending messages that it was declared dead, at most once
-        per heartbeat interval.
+        """Notify a node that it was declared dead, because the node is still sending messages.
+
+        Each node is notified at most once per heartbeat interval.
         """
         incarnation = departed.info.incarnation
         if departed.state is MemberState.LEFT:
@@ -361,7 +369,7 @@ class Joining:
             self._retry(now_ms)
 
     def process_pending(self) -> None:
-        """Drop the timestamps that are kept for nodes which the member list no longer contains."""
+        """Delete the timestamps that this object keeps for nodes that are no longer in the member list."""
         if len(self._view_differs_since_ms) > len(self._member_list.others):
             for incarnation in [
                 incarnation for incarnation in self._view_differs_since_ms if incarnation not in self._member_list

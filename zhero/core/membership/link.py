@@ -33,21 +33,20 @@ ACK_DELAY_MS = 20
 ACK_COUNT = 64
 """Number of unacknowledged messages at which the receiver sends an ack at once."""
 FAST_RESEND_DIVISOR = 10
-"""Shortens the resend timeout when the peer repeats its last acknowledgement in a frame without reliable messages.
+"""The number by which `resend_ms` is divided to resend a message sooner when the message was probably lost.
 
-The timeout is then `resend_ms` divided by this number. It is not zero, because the peer may have sent the
-acknowledgement before the message arrived.
+A message was probably lost if the peer repeats its previous acknowledgement in a frame without reliable messages. The
+sender still waits briefly, because the peer might have sent that frame before the message arrived.
 """
 ROUND_TRIP_DECAY_PERCENT = 75
-"""How slowly the estimate of the round-trip time decreases.
+"""The percentage of the estimated round-trip time that remains after each acknowledgement.
 
-After each acknowledgement, the estimate becomes this percentage of its old value, or the new measurement if that is
-higher.
+If the newly measured round-trip time is higher than that, the measurement becomes the new estimate.
 """
 ROUND_TRIP_MAX_FACTOR = 8
-"""Maximum factor by which slow round trips extend the ack timeout."""
+"""When round trips are slow, the timeout for an acknowledgement grows up to this multiple of its minimum."""
 BULK_IN_FLIGHT_MAX_BYTES = 1024 * 1024
-"""Senders of bulk data wait while this many bytes are unacknowledged, so that urgent messages are not delayed."""
+"""The number of unacknowledged bytes at which bulk transfers pause, so that they do not delay urgent messages."""
 RESEND_MAX_FACTOR = 8
 """Maximum backoff between resends, as a multiple of the ack timeout."""
 _MESSAGE, _SIZE = itemgetter(0), itemgetter(1)
@@ -153,8 +152,9 @@ class Link:
         self._outbox.reliable.pop(peer, None)
 
     def reset_after_rejoin(self, local: Incarnation) -> None:
-        """Reset the reliable connections to all members, because this node has rejoined under
-        the incarnation `local`.
+        """Reset the reliable connections to all members, because this node has rejoined the cluster.
+
+        `local` is this node's new incarnation.
         """
         self._local = local
         self._sessions = {peer: _Session() for peer in self._sessions}
@@ -162,9 +162,7 @@ class Link:
         self._outbox.reliable.clear()
 
     def backlog(self, peer: Incarnation) -> int:
-        """Return the number of messages to `peer` that are queued because too many earlier
-        messages are unacknowledged.
-        """
+        """Return how many messages to `peer` are waiting to be sent until earlier messages are acknowledged."""
         session = self._sessions.get(peer)
         return 0 if session is None else len(session.queued)
 
@@ -251,7 +249,10 @@ class Link:
     def _try_send_fast(
         self, peer: Incarnation, session: _Session, reliable: list[tuple[Message, int]], now_ms: int
     ) -> bool:
-        """Send the messages in one frame if they fit and nothing must go before them. Return whether they were sent."""
+        """Try to send the `reliable` messages at once in a single frame, and return whether they were sent.
+
+        They are not sent if they are too large, or if earlier messages must be sent first.
+        """
         size, in_flight_count, count = sum(map(_SIZE, reliable)), len(session.in_flight), len(reliable)
         if (
             session.queued
@@ -335,7 +336,7 @@ class Link:
             if bool(session.in_flight) != (session.resend_at_ms is not None) or (
                 session.queued and not session.in_flight
             ):
-                raise Bug(f"the resend timer for {peer} must be set exactly when messages are unacknowledged")
+                raise Bug(f"the resend timer for {peer} must be set if and only if some messages are unacknowledged")
             if session.piggybacked and session.ack_at_ms is None:
                 raise Bug(f"messages to {peer} are waiting for the next frame, but no frame is scheduled")
             if (session.in_flight or session.ack_at_ms is not None) and peer not in self.active_peers:
@@ -343,9 +344,9 @@ class Link:
 
 
 def _is_introduction(message: Message) -> bool:
-    """Return whether `message` makes the receiver add the sender to its member list.
+    """Return whether the receiver of `message` will add the sender to the receiver's member list.
 
-    A `SyncMembers` message does that, unless its sender has left.
+    This is true for a `SyncMembers` message, unless the sender has left the cluster.
     """
     return isinstance(message, SyncMembers) and message.updates[0].state is not MemberState.LEFT
 

@@ -36,22 +36,25 @@ from ..schema.members import Incarnation, MemberState
 from .member_list import DepartedMember, MemberList
 
 DEAD_VOTER_RETENTION_MS = 10_000
-"""How long a dead member still counts towards the cluster size from which the majority is computed.
+"""How long a dead member is still included in the cluster size when the required majority is computed.
 
-Only time during which this node can reach a majority is counted.
+This timer runs only while this node can reach a majority.
 """
 UNKNOWN_JOIN_NUMBER = 1 << 62
-"""The join number of a former member that is known only from the journal. It sorts after all real join numbers."""
+"""A placeholder for a member's position in the order of joining, if the member is known only from the journal.
+
+The placeholder is larger than every real position.
+"""
 
 
 @dataclass(slots=True)
 class _Voter:
-    """A node that counts when the size of a majority is computed.
+    """A node that is included in the cluster size when the required majority is computed.
 
     Attributes:
-        join_number: The node's join number, used to break a tie.
-        counts_at_ms: When a new member starts to count, unless it answers a ping earlier. Without this delay, a
-            joining node could turn a majority into a minority.
+        join_number: The node's position in the order of joining. It breaks a tie between two halves of the cluster.
+        counts_at_ms: The time from which a new member is included, unless it answers a ping earlier. Without this
+            delay, a joining node could turn a majority into a minority.
         gone_since_ms: When the node stopped being a member, or None if it is still a member.
     """
 
@@ -61,7 +64,7 @@ class _Voter:
 
 
 class Majority:
-    """Tracks whether this node holds the quorum lease, which means that it can reach a majority of the members.
+    """Tracks whether this node can reach a majority of the members. If it can, it holds the *quorum lease*.
 
     Unless `partition="majority"` is set, the node always holds the lease.
     """
@@ -88,9 +91,9 @@ class Majority:
 
     @property
     def is_awaiting_first_lease(self) -> bool:
-        """Whether this node has just started and may still reach a majority.
+        """Whether this node has just started and is still trying to reach a majority of the members.
 
-        If so, calls wait instead of being refused.
+        During that time, calls are delayed and not refused.
         """
         if not self.is_enabled or self._has_had_lease:
             return False
@@ -140,7 +143,10 @@ class Majority:
     # --- changing -------------------------------------------------------------------------------------------------
 
     def restore_voters(self, nodes: Iterable[NodeId]) -> None:
-        """Count the members that the journal lists from before the restart when a majority is computed."""
+        """Restore the cluster size after a restart, so that the required majority is computed correctly.
+
+        `nodes` are the former members that are recorded in the journal.
+        """
         for node in nodes:
             self._voters.setdefault(node, _Voter(UNKNOWN_JOIN_NUMBER))
 
@@ -152,13 +158,14 @@ class Majority:
                 self._voters[sender.node].counts_at_ms = 0
 
     def reset_after_rejoin(self) -> None:
-        """Discard all replies that count towards the quorum lease, because they apply to this
-        node's old incarnation.
+        """Forget which members have answered this node's pings, because this node has rejoined the cluster.
+
+        Those answers were for the old incarnation, so they no longer count towards a majority.
         """
         self._granted_at_ms.clear()
 
     def update_lease(self, now_ms: int) -> None:
-        """Decide whether this node holds the quorum lease, from the members' recent replies to its pings.
+        """Recompute whether a majority of the members has recently answered this node's pings (the quorum lease).
 
         Call this before handling any message, call or timer, and after the members have changed.
         """
@@ -181,9 +188,9 @@ class Majority:
             self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
 
     def take_wait_ended(self) -> bool:
-        """Return whether the wait for this node's first quorum lease has just ended. True is returned only once.
+        """Return True, only once, when this node's wait for a majority at startup has succeeded or timed out.
 
-        The calls that were deferred during the wait can then be handled.
+        The calls that were delayed during the wait can then be handled.
         """
         has_ended = self._has_waiting_callers and not self.is_awaiting_first_lease
         self._has_waiting_callers = self._has_waiting_callers and not has_ended

@@ -2,7 +2,8 @@
 
 A member is identified by its incarnation: node id, boot time and rejoin count. The incarnations of one node are
 ordered, and the latest one wins. DEAD and LEFT are final states, so a node that was declared dead must rejoin as a new
-incarnation. Within an incarnation the higher refute count wins, and at the same count SUSPECT overrides ALIVE.
+incarnation. A member raises its *refute count* each time it denies being dead. Of two updates about one incarnation,
+the update with the higher count wins. At the same count, SUSPECT overrides ALIVE.
 
 The list holds at most `MEMBERS_MAX_COUNT` live members and as many departed ones.
 """
@@ -25,14 +26,20 @@ from ..schema.values import Pause, TaskSpec, WorkKey
 from .pauses import ParamsMatcher, Pauses, never_matches
 
 LARGE_CLUSTER_COUNT = 16
-"""The cluster size above which members announce changes only in their heartbeats, without additional messages."""
+"""The number of members above which a cluster counts as large.
+
+In a large cluster, members send no extra messages for changes that their next heartbeat will announce.
+"""
 HEARTBEATS_PER_INTERVAL_COUNT = 25
 """The approximate maximum number of heartbeats that a node receives in `Profile.heartbeat_ms`.
 
 In a larger cluster, each member sends heartbeats less often.
 """
 _ALWAYS_HASHED_COUNT = 13
-"""The number of `TaskSpec` fields, counted from the first, that exist in every release and are always hashed."""
+"""The number of leading `TaskSpec` fields that are always included in the hash of a task list.
+
+These fields exist in every zhero release. A later field is included only if it differs from its default.
+"""
 
 
 @dataclass(slots=True)
@@ -50,7 +57,7 @@ class Member:
         slots: Number of jobs that the member accepts at once, from its last heartbeat or else from its task table.
         busy: Number of jobs that were assigned to the member at its last heartbeat.
         state: ALIVE or SUSPECT. The local member becomes LEFT when it leaves.
-        refute_count: How often the member has refuted a suspicion.
+        refute_count: How many times the member has denied a suspicion that it is dead.
         join_number: Position in the order of joining, from 1, or 0 if the member has not joined yet.
         last_seen_at_ms: Time of the last sign that the member is alive, direct or through another member.
         heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
@@ -105,7 +112,7 @@ class Member:
 
     @property
     def as_update(self) -> MemberUpdate:
-        """The gossip message entry that describes this member's state to other nodes."""
+        """This member's state as a `MemberUpdate`, for sending to other nodes."""
         return MemberUpdate(self.info, self.state, self.refute_count, self.join_number)
 
 
@@ -123,7 +130,7 @@ class DepartedMember:
 
     @property
     def as_update(self) -> MemberUpdate:
-        """The gossip message entry that informs other nodes that this member has died or left."""
+        """A `MemberUpdate` that informs other nodes that this member has died or left."""
         return MemberUpdate(self.info, self.state, self.refute_count, self.join_number, self.is_confirmed)
 
 
@@ -181,10 +188,9 @@ class MemberList:
         return None if incarnation is None else self.members[incarnation]
 
     def current_incarnation(self, incarnation: Incarnation) -> Incarnation | None:
-        """Return the current incarnation of the process that had `incarnation`, or None if that process is not a
-        member.
+        """Given any incarnation of a process, return the current incarnation of the same process.
 
-        The two incarnations differ if the process has rejoined.
+        The two differ if the process has rejoined the cluster. Return None if the process is not a member.
         """
         member = self.get_by_node(incarnation.node)
         return member.incarnation if member is not None and member.incarnation.boot == incarnation.boot else None
@@ -208,7 +214,7 @@ class MemberList:
 
     @property
     def heartbeat_scale(self) -> int:
-        """The factor by which the heartbeat interval and the silence timeout grow at the current cluster size."""
+        """The multiplier for the heartbeat interval and the failure detection timeout. It grows with the cluster."""
         return heartbeat_scale(len(self.members))
 
     @property
@@ -222,12 +228,15 @@ class MemberList:
 
     @property
     def max_join_number(self) -> int:
-        """The highest join number among the live members."""
+        """The highest `join_number` among the live members. Members are numbered in the order of joining."""
         return max(member.join_number for member in self.members.values())
 
     @property
     def view_hash(self) -> int:
-        """A hash of the live incarnations and their join numbers. Nodes with equal member lists have equal hashes."""
+        """A hash of the member list, which nodes compare to detect that their lists differ.
+
+        It covers each live member's incarnation and position in the order of joining.
+        """
         if self._view_hash is None:
             hashed = blake2b(digest_size=8)
             for (node, boot, rejoin_count), member in sorted(self.members.items(), key=lambda item: item[0]):
@@ -291,19 +300,23 @@ class MemberList:
         return previous_specs
 
     def match_workers(self, wanted: Set[WorkKey]) -> None:
-        """Determine which members may run each task and definition in `wanted`, and store that in
-        `Member.eligible_work`.
+        """Determine which members are allowed to run each kind of job in `wanted`.
 
-        The candidates are the members that define the task. Three conditions narrow them down. A condition that no
-        member meets is skipped, so that a job does not wait for ever for code that a deploy has removed.
+        A kind of job is a `(task name, task definition)` pair. The result is stored in `Member.eligible_work`, and is
+        cached until `clear_matches` is called.
+
+        The candidates are the members that define the task. Three conditions narrow them down:
 
         1. The member has workers, and its task comes from the same program as the job. If no member has that program,
            the task is added to `unmatched_programs`.
         2. The member's function accepts the job's arguments.
         3. The member's `version` of the task is at least that of the job.
 
-        A member without workers can satisfy conditions 2 and 3. So a job that a newly deployed web process has enqueued
-        waits for the new workers. The result is cached until `clear_matches` is called.
+        A condition is skipped if no member meets it. Otherwise a job could wait for ever for code that a deploy has
+        removed.
+
+        A member without workers can satisfy conditions 2 and 3. So if a newly deployed web process enqueues a job, the
+        job waits for the new workers.
         """
         for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
             task, required = work[0], parse_definition(work[1])
@@ -379,7 +392,11 @@ class MemberList:
         self._view_hash = self._peers = None
 
     def set_counters(self, member: Member, refute_count: int, join_number: int) -> None:
-        """Store a member's position in the order of joining, and how often it has refuted a suspicion of being dead."""
+        """Update a member's `refute_count` and `join_number`.
+
+        `refute_count` is how many times the member has denied being dead. `join_number` is its position in the order of
+        joining.
+        """
         member.refute_count, member.join_number = refute_count, join_number
         self._view_hash = self._peers = None
 
@@ -393,9 +410,10 @@ class MemberList:
         return MemberState.DEAD if incarnation.node == self.local.incarnation.node else None
 
     def has_stopped_for_certain(self, incarnation: Incarnation) -> bool:
-        """Return whether the incarnation left gracefully or was seen to crash, and did not just become unreachable.
+        """Return whether a former member has certainly stopped, because it left gracefully or its crash was confirmed.
 
-        If so, the backups of that incarnation know about every job that it has started.
+        If so, the member's backups know about every job that the member started. A member that only became unreachable
+        might still be running.
         """
         departed = self.departed.get(incarnation)
         return departed is not None and (departed.is_confirmed or departed.state is MemberState.LEFT)
@@ -467,21 +485,21 @@ def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
 
 
 def definition_of(spec: TaskSpec) -> Definition:
-    """Return what a member has advertised about the task's code."""
+    """Return the description of a task's code (function name, version and parameters) that `spec` contains."""
     return parse_definition(spec.definition or spec.function)
 
 
 def heartbeat_scale(member_count: int) -> int:
-    """Return the factor by which the heartbeat interval grows in a cluster of this size."""
+    """Return the multiplier for the heartbeat interval in a cluster with `member_count` members."""
     return 1 + (member_count - 1) // HEARTBEATS_PER_INTERVAL_COUNT
 
 
 def hash_task_table(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
     """Return a non-zero hash of a member's task definitions and the active pause rules.
 
-    Members of different releases compare this hash, and keep requesting a member's tasks while the hashes differ. The
-    hashed text must therefore stay the same from release to release. It contains the field names of `TaskSpec` and the
-    reprs of `LimitSpec` and `UniqueRule`.
+    Members that run different zhero versions compare this hash, and keep requesting a member's tasks while the hashes
+    differ. The hashed text must therefore stay the same from release to release. It contains the field names of
+    `TaskSpec` and the reprs of `LimitSpec` and `UniqueRule`.
     """
     hashed = blake2b(digest_size=8)
     options = list(enumerate(fields(TaskSpec)))

@@ -17,7 +17,10 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.values import Pause
 
 ParamsMatcher = Callable[[bytes, bytes], bool]
-"""A function that returns whether a job's encoded arguments contain all names and values of a pause rule's filter."""
+"""A function `(params, where)` that returns whether a job matches the argument filter of a pause rule.
+
+The job matches if its encoded arguments, `params`, contain every name and value in `where`.
+"""
 
 
 def never_matches(params: bytes, where: bytes) -> bool:
@@ -44,7 +47,7 @@ class Pauses:
 
     @property
     def known(self) -> list[Pause]:
-        """All stored pause rules, including those whose jobs were resumed. This list is sent to other members."""
+        """All stored pause rules, for sending to other members. Rules that a resume call has ended are included."""
         return list(self._latest.values())
 
     @property
@@ -87,7 +90,7 @@ class Pauses:
                 self._rebuild_index()
 
     def tick(self, now_ms: int) -> None:
-        """Remove the pause rules that have expired, and the rules whose jobs were resumed long ago."""
+        """Remove the pause rules that have expired, and the rules that a resume call ended more than a day ago."""
         wall_ms = self.wall_clock_ms(now_ms)
         for key, pause in list(self._latest.items()):
             # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
@@ -114,9 +117,9 @@ class Pauses:
 
     @property
     def partial_pauses(self) -> tuple[Callable[[str, bytes], bool] | None, set[str]]:
-        """The pause rules that affect only jobs with certain arguments, as a pair (predicate, affected task names).
+        """A pair `(is_paused, task names)` for the pause rules that affect only jobs with certain arguments.
 
-        The predicate takes a task name and encoded arguments, and returns whether such a job is paused. It is None if
+        `is_paused(task, params)` returns whether a job with these encoded arguments is paused. `is_paused` is None if
         there are no such rules.
         """
         return (self._is_job_paused if self._filters_by_task else None), set(self._filters_by_task)

@@ -17,9 +17,9 @@ from .link import RESEND_MAX_FACTOR, Link
 from .member_list import Member, MemberList
 
 UNRESPONSIVE_FACTOR = RESEND_MAX_FACTOR + 2
-"""How long a member may leave a message unacknowledged before it is reported, as a multiple of `resend_ms`.
+"""A member is reported as unresponsive if it has not acknowledged a message for `resend_ms` times this factor.
 
-The time is long enough for the message to be sent again after a network partition has ended.
+That is long enough for the message to be sent again after a network partition has ended.
 """
 
 

@@ -41,11 +41,11 @@ from .majority import Majority
 from .member_list import DepartedMember, Member, MemberList
 
 CONFIRMATION_COUNT = 2
-"""Number of other members that must confirm a suspicion for the suspect to be declared dead in the shortest time."""
+"""How many other members must confirm a suspicion to get the shortest timeout for declaring a member dead."""
 HEALTH_SCORE_MAX = 7
-"""The highest value of the score that measures how slow this node itself is.
+"""The maximum of a node's health score, which rises when the node notices that it is slow itself.
 
-The node multiplies its failure detection timeouts by the score plus one.
+The node multiplies its failure detection timeouts by `score + 1`.
 """
 TOMBSTONE_SWEEP_INTERVAL_MS = 60_000
 RECONNECT_INTERVAL_MS = 2_000
@@ -53,8 +53,9 @@ RECONNECT_INTERVAL_MS = 2_000
 
 @dataclass(slots=True)
 class _Suspicion:
-    """The suspicion that one member is dead: when it began, which member reported it first, and which have confirmed
-    it.
+    """The record of a suspicion that a member is dead.
+
+    It stores when the suspicion began, who reported it first, and which other members have confirmed it.
     """
 
     since_ms: int
@@ -100,13 +101,14 @@ class Swim:
 
     @property
     def timeout_factor(self) -> int:
-        """The factor by which this node extends its timeouts because it is slow itself."""
+        """The multiplier for failure detection timeouts. It rises when this node notices that it is slow itself."""
         return max(self.health_score, self._lateness) + 1
 
     @property
     def lasting_suspects(self) -> list[Member]:
-        """The members that are suspected to be dead, but that this node cannot declare dead because it lacks a
-        majority.
+        """The members that are suspected to be dead while this node cannot reach a majority of the cluster.
+
+        Without a majority, this node is not allowed to declare them dead.
         """
         if not self._suspicions or self._majority.has_lease:
             return []
@@ -125,9 +127,9 @@ class Swim:
         return self._profile.silence_ms * self._member_list.heartbeat_scale * self.timeout_factor
 
     def record_tick(self, *, is_late: bool) -> None:
-        """Record whether this node's periodic timer fired late.
+        """Record whether this node's periodic timer fired late, which is a sign that this node is slow.
 
-        A node whose timers are often late also reads messages late.
+        A slow node also reads messages late.
         """
         self._lateness = min(HEALTH_SCORE_MAX, self._lateness + 1) if is_late else max(0, self._lateness - 1)
 
@@ -218,11 +220,11 @@ class Swim:
         return now_ms - member.last_seen_at_ms < self.silence_ms
 
     def _forward_suspicion(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
-        """Inform `member` that another node suspects it of being dead, so that the member can refute the suspicion.
+        """Inform `member` that another node suspects it of being dead, so that the member can show that it is alive.
 
-        The node that reported the suspicion may be unable to reach the member. This node does not adopt the suspicion.
-        Otherwise each exchange of member lists would spread the suspicion again, without end when many slow nodes start
-        together.
+        The suspecting node might be unable to reach the member directly. This node does not start to suspect the member
+        itself. If it did, each exchange of member lists would spread the suspicion again. That would never end when
+        many slow nodes start together.
         """
         if (
             now_ms - self._forwarded_at_ms.get(member.incarnation, -self._profile.heartbeat_ms)
@@ -364,9 +366,10 @@ class Swim:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def _dead_at_ms(self, incarnation: Incarnation) -> int:
-        """Return the time at which a suspect will be declared dead.
+        """Return the time at which a suspected member will be declared dead.
 
-        The formula is from memberlist's `suspicion.go`: max - (max - min) * log(c + 1) / log(k + 1).
+        The timeout is `max - (max - min) * log(c + 1) / log(k + 1)`, as in `suspicion.go` of hashicorp/memberlist. `c`
+        is the number of confirmations received, and `k` is the number needed for the minimum timeout.
         """
         suspicion, member_count = self._suspicions[incarnation], len(self._member_list.others) + 1
         min_ms = self._profile.suspicion_ms * max(1.0, math.log10(member_count))
