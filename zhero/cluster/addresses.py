@@ -30,9 +30,9 @@ REFUSED_RETRY_S = 1.0
 RESET_RETRY_S = 0.01
 """Delay before a new connection attempt, when the previous one was accepted and then reset."""
 STRAGGLERS_S = 2 * RESET_RETRY_S
-"""How much longer `check_vacant` waits for the remaining probes once it has found a suitable live node.
+"""How long `check_vacant` waits for its remaining connection tests after it has found a live node.
 
-The time is long enough for a closed local port to refuse even a second connection attempt.
+That is long enough for a closed local port to refuse two connection attempts.
 """
 ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """IP addresses that are used to look up the host's default route.
@@ -135,9 +135,10 @@ def _is_routable(address: str) -> bool:
 
 
 def _address_towards(host: str, family: socket.AddressFamily) -> str | None:
-    """Return the local IP address from which this host would reach `host`, or None if other hosts cannot use it.
+    """Return the local IP address that this machine would use to connect to `host`.
 
-    The function only connects a UDP socket, which sends no packet.
+    Return None if there is no route, or if other machines cannot use that address. The function only connects a UDP
+    socket, which sends no packet.
     """
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
@@ -230,12 +231,10 @@ def can_bind_locally(endpoint: str) -> bool:
 
 
 async def _refuses(endpoint: str) -> bool:
-    """Return True if the endpoint refuses a TCP connection, or False if the peer sends data.
+    """Connect to the endpoint repeatedly, until it refuses the connection (True) or sends data (False).
 
-    Retry until either happens.
-
-    A killed process loses its connections just before its listening socket, so the system may briefly still accept
-    connections for it. A connection therefore counts only when data arrives; libzmq sends its greeting unprompted.
+    An accepted connection alone does not prove that the process is alive. A killed process loses its listening socket
+    last, so the system can briefly still accept connections for it. A live libzmq socket always sends a greeting.
     """
     host, port = parse_endpoint(endpoint) or ("", 0)
     loop = asyncio.get_running_loop()
@@ -256,13 +255,13 @@ async def _refuses(endpoint: str) -> bool:
 async def check_vacant(
     endpoints: Sequence[str], timeout_s: float, sufficient: Collection[str] = ()
 ) -> list[bool | None]:
-    """Test concurrently, for each endpoint, whether nothing listens there any more.
+    """Test all endpoints concurrently, and return True for each endpoint at which no process is listening.
 
     The result for an endpoint is None if its test was stopped early.
 
     Args:
-        sufficient: Endpoints of which the caller needs only one to be in use. As soon as one of them may have a
-            listener, the other tests are stopped after `STRAGGLERS_S` seconds.
+        sufficient: Endpoints that end the testing early. If one of these endpoints seems to have a listener, the other
+            tests are stopped after `STRAGGLERS_S` seconds.
     """
     results: list[bool | None] = [None] * len(endpoints)
     limit = asyncio.timeout(None)

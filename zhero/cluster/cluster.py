@@ -25,7 +25,10 @@ from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
-"""The longest time that a starting node waits for the lock that lets starting nodes agree on the cluster's name."""
+"""How long a starting node waits for the startup lock.
+
+The lock ensures that nodes that start at the same time choose the same cluster name.
+"""
 START_LOCK_POLL_S = 0.01
 SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
@@ -61,14 +64,14 @@ class Cluster:
 
     @property
     def id_prefix(self) -> bytes:
-        """The bytes with which this process's node id must start, derived from its key file.
+        """The required prefix of this process's node id, which is a hash of the process's public key.
 
-        Empty if it has no key file.
+        The prefix is empty if the process has no key file.
         """
         return b"" if self.identity is None else self.identity.prefix
 
     def local_discovery(self) -> LocalDiscovery:
-        """Return the object through which this cluster's processes find each other on this host."""
+        """Return a `LocalDiscovery`, which lets this cluster's processes find each other on this host."""
         return LocalDiscovery(self.name, self.runtime_dir)
 
     def keyring(self, discovery: LocalDiscovery) -> Keyring:
@@ -87,9 +90,9 @@ class Cluster:
     def was_named(self, name: str) -> bool:
         """Return whether `name` is a former name of this cluster.
 
-        A default cluster name ends with a hash of the project's path. If this cluster has a default name, every name
-        that differs only in that hash counts as a former name, because it may belong to a release whose directory has
-        been deleted.
+        A default cluster name has the form `<project>-<hash of the project's path>`. If this cluster has a default
+        name, the same name with any other hash also counts as a former name. Such a name might come from a release
+        directory that has since been deleted.
         """
         title, _, path_hash = self.name.rpartition("-")
         is_default = (
@@ -99,14 +102,14 @@ class Cluster:
         return is_default or name in self.former_names
 
     def with_each_name(self) -> list[Cluster]:
-        """Return a list with this cluster first, followed by one copy of it for each name that it had before."""
+        """Return this cluster, followed by one copy for each of the cluster's former names."""
         return [self, *(replace(self, name=name, former_names=()) for name in self.former_names)]
 
     @asynccontextmanager
     async def lock_active_name(self) -> AsyncGenerator[Cluster]:
-        """Yield this cluster under the name that its running local nodes use, while holding a lock for starting nodes.
+        """Take the startup lock, and yield this cluster with the name that the running nodes on this host use.
 
-        Register the new node in the runtime directory inside the `with` block, so that nodes that start together choose
+        Register the new node in the runtime directory inside the `with` block. Nodes that start together then choose
         the same name. If the cluster never had another name, this method takes no lock and contacts no node.
         """
         if not self.former_names or self.join:
@@ -116,9 +119,9 @@ class Cluster:
             yield await self.with_active_name()
 
     async def with_active_name(self) -> Cluster:
-        """Return a copy of this cluster with the name, current or former, that its running nodes on this host use.
+        """Return a copy of this cluster that has the name that the running nodes on this host use.
 
-        If no node is running, return the cluster unchanged.
+        Those nodes might still use a former name of the cluster. If no node is running, return the cluster unchanged.
         """
         if self.former_names and not self.join:
             for candidate in self.with_each_name():

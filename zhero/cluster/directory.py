@@ -31,18 +31,18 @@ from .private_files import write_atomically
 PORT_MAX = 65_535
 SUFFIX = ".json"
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
-"""The loopback address through which to reach each wildcard address."""
+"""Maps each wildcard address, such as 0.0.0.0, to the loopback address that a local client connects to."""
 STANDARD_DIRS = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
-"""The usual values of `XDG_RUNTIME_DIR` and `TMPDIR`.
+"""The directories that `XDG_RUNTIME_DIR` and `TMPDIR` usually point to.
 
-These directories are always used too, so that a process without those variables can still find the nodes.
+Nodes always register in these directories too, so that a process without those variables can find the nodes.
 """
 RUNTIME_DIR_HINT = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeEntry:
-    """The file with which a node registers itself in the runtime directory. The field names are its JSON keys.
+    """The contents of a node's registration file in the runtime directory. The field names are the JSON keys.
 
     Attributes:
         boot: The node's boot time, which increases with each start.

@@ -23,7 +23,7 @@ LOCK_FILE = ".starting"
 
 
 class LocalDiscovery:
-    """Access to all runtime directories in which the nodes of one cluster register themselves on this host.
+    """Finds the nodes of one cluster on this host. Each node registers itself in the runtime directories.
 
     Args:
         runtime_dir: The only directory to use, or None for the user's default directories.
@@ -130,10 +130,10 @@ class LocalDiscovery:
         return self._directories[path]
 
     def _for_each_directory(self, action: Callable[[Path], object]) -> list[Path]:
-        """Call `action` for each directory, and return the directories for which it succeeded.
+        """Call the function `action` with each runtime directory, and return the directories where it succeeded.
 
         Raises:
-            RuntimeDirInvalid: The action failed everywhere. This is the error of the first directory.
+            RuntimeDirInvalid: The function failed for every directory. The error from the first directory is raised.
         """
         succeeded: list[Path] = []
         errors: list[RuntimeDirInvalid] = []

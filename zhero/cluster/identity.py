@@ -65,7 +65,7 @@ class Identity:
 
     @property
     def prefix(self) -> bytes:
-        """The hash of this public key, with which the id of every node that uses the key must start."""
+        """The hash of this public key. Every node that uses the key must have an id that starts with this hash."""
         return prefix_of(self.public)
 
     def keyring(self) -> Keyring:
@@ -81,7 +81,7 @@ class Identity:
 
 
 def prefix_of(public: bytes) -> bytes:
-    """Return the hash of a public key, with which the id of every node that uses the key must start."""
+    """Return the hash of a public key. Every node that uses the key must have an id that starts with this hash."""
     return hashlib.blake2b(b"zhero 1 node " + public, digest_size=PREFIX_BYTES).digest()
 
 

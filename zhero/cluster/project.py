@@ -43,7 +43,7 @@ class DeploymentPaths:
 
     Attributes:
         path: The path that identifies the project, whichever release is running.
-        root: The directory that outlives individual releases.
+        root: The directory that is kept when a new release is deployed.
         releases: The project's directory in each existing release, starting with the running one.
     """
 
@@ -76,9 +76,10 @@ class Project:
         return cluster_name(self.title(declared), self.deployment.path)
 
     def former_clusters(self, declared: str | None) -> tuple[tuple[Path, str], ...]:
-        """Return the directory and name of each cluster that zhero 0.1.0 may have created for this program.
+        """Return the default cluster names that zhero 0.1.0 could have used for this program.
 
-        That version named the cluster after the directory of each release.
+        That version derived the name from the directory of each deployed release. Each item is `(directory, cluster
+        name)`.
         """
         current = self.deployment.path, self.cluster(declared)
         folders = [*self.deployment.releases, *([self.cwd] if self.cwd == ROOT != self.folder else [])]
@@ -114,7 +115,12 @@ def find_project() -> Project:
         return Project(cwd, cwd, deployment_of(cwd), warning)
     start = _program_folder()
     if start is None:
-        return Project(cwd, cwd, deployment_of(cwd), "the program runs in / and its project cannot be found")
+        return Project(
+            cwd,
+            cwd,
+            deployment_of(cwd),
+            "the working directory is /, and the program's project directory cannot be found",
+        )
     folder = _find_project_root(start) or start
     return Project(folder, cwd, deployment_of(folder))
 
@@ -137,9 +143,10 @@ def _find_project_root(start: Path) -> Path | None:
 
 
 def deployment_of(folder: Path) -> DeploymentPaths:
-    """Return the deployment paths of the project in `folder`.
+    """Return the paths that describe how the project in `folder` is deployed.
 
-    If `folder` is not inside a release directory, such as `releases/17`, all the paths are `folder` itself.
+    Deploy tools often give each release its own directory, such as `releases/17`. If `folder` is not inside such a
+    directory, every returned path is `folder` itself.
     """
     for release in (folder, *folder.parents):
         match = _deployment_of_release(release)
@@ -154,8 +161,7 @@ def deployment_of(folder: Path) -> DeploymentPaths:
 def _deployment_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
     """Check whether a directory is one release of a deployed project, such as `releases/17`.
 
-    If so, return the path that identifies the project, the directory that outlives the releases, and all release
-    directories. Otherwise return None.
+    Return None if it is not. Otherwise return `(path, root, releases)`, as described in `DeploymentPaths`.
     """
     parent = release.parent
     if not _is_numbered(release.name):

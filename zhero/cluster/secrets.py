@@ -41,7 +41,7 @@ from .private_files import write_new
 from .text_files import decode_text
 
 PREFIX = "zhero-key-"
-"""The prefix of generated secrets, by which people and secret scanners recognize them."""
+"""The prefix of every generated secret. It helps people and secret scanners to recognize a secret."""
 ROOT_BYTES = 32
 PASSPHRASE_MIN_LENGTH = 12
 SECRET_MAX_LENGTH = 1_000
@@ -54,7 +54,7 @@ KEY_FILE = ".secret"
 The name cannot conflict with a cluster's folder, because a cluster name never starts with a dot.
 """
 TOUCH_AFTER_S = 3600.0
-"""The age at which a node updates the key file's timestamp, so that the system does not delete the file as old."""
+"""The interval at which a node refreshes the key file's timestamp, so that the system does not delete the file."""
 DOMAIN = "zhero"
 
 _SCRYPT_COST, _SCRYPT_BLOCK = 2**15, 8
@@ -63,7 +63,7 @@ _SCRYPT_MAX_BYTES = 64 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Secret:
-    """The cluster's shared secrets, of which the first is the current secret. The `repr` hides them."""
+    """The cluster's shared secrets. The first one is the current secret. `repr()` does not show the secrets."""
 
     texts: tuple[str, ...]
 
@@ -109,20 +109,20 @@ class Keyring:
 
     @property
     def allowed(self) -> dict[bytes, str]:
-        """The public keys from which this process accepts connections, as a dict with the raw keys as its keys.
+        """A dict whose keys are the raw public keys of the peers that are allowed to connect to this process.
 
-        If each node has its own key, the value is the key's public identifier (mark). With a shared secret, the value
-        is "".
+        If each node has its own key, each value is the key's short public identifier (its mark). With a shared secret,
+        each value is "".
         """
         if self.is_per_node:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
         return {z85.decode(keys.client_public): "" for keys in self.keys}
 
     def mark_of(self, node: NodeId, claimed_mark: str) -> str:
-        """Return the public identifier (mark) of the keys that a node listens with.
+        """Return the public identifier (mark) of the encryption keys that `node` uses for incoming connections.
 
-        If each node has its own key, the mark is taken from the node's id. With a shared secret, `claimed_mark` is
-        trusted.
+        If each node has its own key, the identifier is the start of the node's id. With a shared secret, the node's own
+        claim, `claimed_mark`, is returned.
         """
         return node.hex()[: len(self.mark)] if self.is_per_node else claimed_mark
 
@@ -140,8 +140,9 @@ class Keyring:
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # reject all peers if no ZAP handler is running
 
     def configure_client(self, socket: zmq.Socket[bytes], mark: str) -> None:
-        """Make the socket's future connections use the keys identified by `mark`, or the current keys if `mark` is
-        unknown.
+        """Set the encryption keys for a socket's future outgoing connections.
+
+        `mark` is the public identifier of the keys to use. If no keys have that identifier, the current keys are used.
         """
         if not self.keys:
             return
@@ -178,9 +179,9 @@ def generate() -> str:
 
 
 def unmet_requirement(text: str) -> str | None:
-    """Validate a secret. Return None if it is valid, or else a description of a valid secret for an error message.
+    """Return None if the secret is valid. Otherwise return the requirement that the secret does not meet.
 
-    The description follows the words "must be", and never quotes the secret.
+    The text completes an error message such as "the secret must be ...". It never contains the secret.
     """
     if text.startswith(PREFIX):
         return None if _parse_generated(text) is not None else "a complete key: this one was truncated or altered"

@@ -29,7 +29,7 @@ The name of a service often resolves only after its first node is ready.
 """
 SEEDS_MAX_COUNT = 1_000
 PROBE_BATCH_COUNT = 8
-"""The number of registered local nodes that are tested at the same time for whether they are still running.
+"""How many of the nodes that are registered on this host are tested concurrently to see if they are still running.
 
 If a batch contains a live node, the remaining nodes are not tested before the next refresh. The test serves only to
 remove outdated registration files. Without this rule, many nodes that start together would each test all the others.
@@ -41,7 +41,7 @@ A few nodes are enough, because each connection costs milliseconds of CPU time a
 request. The random nodes help if the oldest nodes are stuck or run another version.
 """
 PROBE_CACHE_S = 30.0
-"""How long a registered local node that appeared to be running is not tested again."""
+"""How long to wait before testing again whether a node on this host is still running, after a successful test."""
 
 
 class Seeds:
