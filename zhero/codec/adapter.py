@@ -25,7 +25,7 @@ class AnnotationMismatch(ValueError):
         self.path: list[str] = []
 
     def describe(self, name: str) -> str:
-        """Return the error message, with the path to the value starting at `name`."""
+        """Return the error message. It starts with `name` and the path to the invalid value, such as `params[0]`."""
         return f"{name}{''.join(reversed(self.path))}: {self.reason}"
 
 
@@ -37,7 +37,7 @@ class Adapter(Protocol):
     """A converter between the values of one annotated type and plain data, which is data that zhero can serialize."""
 
     def is_instance(self, value: object) -> bool:
-        """Return whether the value already has the annotated type, as opposed to being plain data."""
+        """Return True if the value is an instance of the annotated type, and False if it still needs conversion."""
         ...
 
     def dump(self, value: Any) -> Any:
@@ -58,17 +58,17 @@ class Adapter(Protocol):
 
 
 def dump_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert an element or field of a larger value to plain data.
+    """Convert one element or field of a larger value to data that can be serialized.
 
-    If that fails, add `step`, the element's index or the field's name, to the path in the error message.
+    `step` is the element's index or the field's name. If the conversion fails, the error message includes `step`.
     """
     return value if adapter is None else _with_path(step, adapter.dump, value)
 
 
 def load_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert an element or field of a larger value from plain data to its annotated type.
+    """Convert one element or field of a larger deserialized value to its annotated type.
 
-    If that fails, add `step`, the element's index or the field's name, to the path in the error message.
+    `step` is the element's index or the field's name. If the conversion fails, the error message includes `step`.
     """
     return value if adapter is None else _with_path(step, adapter.load, value)
 

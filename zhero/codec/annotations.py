@@ -52,9 +52,10 @@ _SEQUENCES = (list, tuple, set, frozenset)
 
 
 class AnnotationScope:
-    """The context in which type annotations are evaluated: a module, and a cache of the adapters created so far.
+    """The context for evaluating type annotations.
 
-    The cache makes it possible to create adapters for recursive types.
+    It consists of a module, whose names the annotations can use, and a cache of the adapters created so far. The cache
+    makes it possible to create adapters for recursive types.
     """
 
     def __init__(self, module: str | None) -> None:
@@ -100,7 +101,7 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
 
 
 def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether an annotation names at least one class, other than None, whose values zhero can serialize."""
+    """Return whether zhero can serialize at least one of the types in an annotation. `None` does not count."""
     classes = classes_of(hint, scope)
     return any(
         _adapter_for_class(origin, (), scope) or supported_type(origin)
@@ -123,7 +124,7 @@ def unserializable_type_name(hint: Any, scope: AnnotationScope) -> str | None:
 
 
 def accepts_dict(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether an annotation allows a dict, or names no class at all."""
+    """Return whether a dict is a valid value for an annotation. This is also true for an annotation such as `Any`."""
     classes = classes_of(hint, scope)
     return not classes or any(_is_subclass(origin, collections.abc.Mapping) for origin in classes)
 
@@ -188,7 +189,10 @@ def _field_adapters(origin: type[Any], scope: AnnotationScope) -> dict[str, Adap
 
 
 def _hints_of(origin: type[Any]) -> dict[str, Any]:
-    """Return the annotations of a class and its bases. If one of them cannot be evaluated, return all unevaluated."""
+    """Return the evaluated annotations of a class and its base classes.
+
+    If any annotation cannot be evaluated, return all annotations as they are written in the source.
+    """
     try:
         return typing.get_type_hints(origin, include_extras=True)
     except _RESOLUTION_ERRORS:

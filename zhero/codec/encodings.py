@@ -113,7 +113,7 @@ def job_id(where: str) -> Encoding:
 
 
 def choice(values: dict[str, Any], where: str, pack: Callable[[Any], str] | None = None) -> Encoding:
-    """Return the encoding of an enum or a literal. `values` maps each wire string to its value."""
+    """Return the encoding of an `Enum` or a `Literal`. `values` maps each transmitted string to a Python value."""
 
     def unpack(raw: Any) -> Any:
         if type_of(raw) is not str or raw not in values:
@@ -314,7 +314,7 @@ def tagged_list(numbers: Mapping[type, int], encoding_for: Callable[[type], Enco
 
 
 def single_of(encoding: Encoding) -> Encoding:
-    """Derive the encoding of a single value from the encoding of a list of such values."""
+    """Build an encoding for one value from an encoding for lists, by treating the value as a list of one element."""
     pack_list, unpack_list = encoding.pack, encoding.unpack
     assert pack_list is not None
 
@@ -367,7 +367,7 @@ def as_tuple(encoding: Encoding) -> Encoding:
 
 
 def plain_list(kind: type, where: str) -> Encoding:
-    """Return the encoding of a list of a native msgpack type. It checks the types of all elements in one pass."""
+    """Return the encoding of a list such as `list[int]`, whose elements msgpack supports without conversion."""
     problem, expected_types = f"expected only elements of type {kind.__name__}", {kind}
 
     def unpack(raw: Any) -> list[Any]:
@@ -382,7 +382,10 @@ def plain_list(kind: type, where: str) -> Encoding:
 
 
 def repeats(encoding: Encoding, where: str) -> Encoding:
-    """Return a compact encoding of a list of immutable records: nil stands for a repeat of the previous record."""
+    """Return a compact encoding for a list of immutable records.
+
+    A record that equals the previous record is encoded as msgpack's nil.
+    """
     unpack_one, pack_one = encoding.unpack, encoding.pack
     assert pack_one is not None
 
@@ -463,7 +466,10 @@ def ids(where: str) -> Encoding:
 
 
 class Column(NamedTuple):
-    """One column of a list that is encoded column by column. `read` returns the column's value for one list element."""
+    """The description of one column, for a list of records that is encoded column by column.
+
+    `read` takes one record and returns the record's value in this column.
+    """
 
     read: Callable[[Any], Any]
     encoding: Encoding
@@ -514,9 +520,9 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
 
 
 def jobs_table(encoding: Encoding) -> Encoding:
-    """Wrap the encoding of a list of (job id, arguments) pairs with a fast path for a list of exactly one job.
+    """Speed up the encoding of a list of `(job id, arguments)` pairs for the case that the list has only one job.
 
-    For such a list, the fast path avoids 90% of the function calls.
+    In that case, the returned encoding makes 90% fewer function calls.
     """
     pack_many, unpack_many = encoding.pack, encoding.unpack
     assert pack_many is not None

@@ -40,7 +40,7 @@ _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
 _CONTAINER_MARKERS = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-"""The byte values with which a msgpack array or map can begin.
+"""The byte values that can start a msgpack array or map.
 
 The same values also occur inside strings and ids, so counting them gives an upper bound on the number of arrays and
 maps.

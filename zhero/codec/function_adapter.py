@@ -86,7 +86,7 @@ class FunctionAdapter:
         return unserializable_type_name(inspect.signature(self._function).return_annotation, AnnotationScope(module))
 
     def hints(self) -> dict[str, tuple[Any, AnnotationScope]]:
-        """Return each parameter's annotation and the scope in which to evaluate it, by parameter name."""
+        """Return a dict that maps each parameter name to `(annotation, scope for evaluating the annotation)`."""
         scope = scope_of(self._function)
         return (
             {}
@@ -151,10 +151,11 @@ class FunctionAdapter:
         return None if self._result_adapter is None else self._load_result
 
     def _load_result(self, value: Any) -> Any:
-        """Convert a received result to its annotated type.
+        """Convert a received job result to the function's annotated return type.
 
         Raises:
-            ParamsInvalid: The result does not match the annotation, as when another version of the task returned it.
+            ParamsInvalid: The result does not match the annotation. This can happen if another version of the task
+                produced the result.
         """
         try:
             return load_part(self._result_adapter, value, "")
@@ -186,7 +187,10 @@ def scope_of(function: Callable[..., Any]) -> AnnotationScope:
 
 
 def _adapter_for_parameter(parameter: Parameter, scope: AnnotationScope) -> Adapter | None:
-    """Return the adapter for a parameter. A default of None allows None, whatever the annotation says."""
+    """Return the adapter that converts the values of a parameter.
+
+    If the parameter's default is None, the adapter accepts None even if the annotation does not allow it.
+    """
     adapter = None if parameter.annotation is Parameter.empty else adapter_for(parameter.annotation, scope)
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return list_of(adapter)

@@ -179,7 +179,10 @@ class _PydanticAdapter:
 
 
 def _to_plain(value: Any) -> Any:
-    """Convert any objects in the output of pydantic's `dump_python` to serializable values that pydantic can parse."""
+    """Make the output of pydantic's `dump_python` serializable.
+
+    Objects such as enums and paths are replaced by simple values that pydantic can parse again.
+    """
     if isinstance(value, Enum):
         return _to_plain(value.value)
     if isinstance(value, dict):

@@ -173,7 +173,7 @@ def _with_success_fast_path(encoding: Encoding) -> Encoding:
 
 
 _record: Callable[[Any], Encoding] = cache(_compile_record)
-"""A function that returns the encoding of a dataclass, and builds it on first use.
+"""A cached function that returns the encoding of a dataclass. Each encoding is built when it is first needed.
 
 Building the encodings of all classes at import would more than double the startup time.
 """

@@ -53,4 +53,4 @@ def _elements(value: bytes) -> list[bytes] | None:
 
 
 VALUES = ValueCodec(_with_params, _list_of, _elements)
-"""The operations on encoded values with which the engine passes results from one workflow step to the next."""
+"""The functions that the engine uses to pass results between workflow steps without decoding the results."""

@@ -235,7 +235,7 @@ _BUILT_FROM_FIELDS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
-    """Return the serializable type that a class is, or that it derives from. Return None if there is no such type."""
+    """Return `kind` if zhero can serialize that class, or else its nearest serializable base class, or else None."""
     if kind in _PLAIN:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
@@ -363,12 +363,12 @@ _UNPACK = [partial(_unpack_extended, extension_depth) for extension_depth in ran
 # --- unsupported values -----------------------------------------------------------------------------------------------
 
 _EXT_MARKERS = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
-"""The byte values with which a msgpack extension type can begin."""
+"""The byte values that can start a msgpack extension type."""
 _BIN_AND_EXT_MARKERS = bytes(range(0xC4, 0xC7)) + _EXT_MARKERS
-"""The byte values with which a msgpack binary string or extension type can begin.
+"""The byte values that can start a msgpack binary string or extension type.
 
-Despite `strict_types`, the packer accepts a bytearray or memoryview as bytes, and lets a caller's `ExtType` pass.
-Output that has none of these bytes cannot contain such a value.
+Even with `strict_types`, msgpack accepts some values that zhero does not support: `bytearray`, `memoryview` and
+`ExtType`. If the output contains none of these bytes, the input had no such value, and a slower check is skipped.
 """
 
 
