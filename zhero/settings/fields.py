@@ -22,7 +22,9 @@ from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 
 AUTO, NO_DATA = "auto", "none"
-"""Special values of `data_dir`. "auto" selects the project's first unused journal folder; "none" disables the journal.
+"""The special values of the `data_dir` setting.
+
+"auto" selects the first journal folder in the project that no other node is using. "none" disables the journal.
 """
 JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
@@ -30,14 +32,17 @@ PARTITIONS = ("available", "majority")
 DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
 STUCK_AFTER_BOUNDS_S = (2, 24 * 3600)
-"""The minimum and maximum of the setting `stuck_after`.
+"""The minimum and maximum of the setting `stuck_after`, in seconds.
 
-An event loop that is blocked for less than the minimum is only lagging, and its node must not be declared dead.
+The minimum ensures that a node is not declared dead when its event loop is blocked only briefly.
 """
 
 
 class InvalidSetting(Exception):
-    """An error for an invalid setting. Its message describes a valid value, and is shown after the words "must be"."""
+    """An error for an invalid setting.
+
+    The message describes a valid value, such as "a path". It completes the sentence "<setting> must be ...".
+    """
 
 
 def _label(name: str, raw: object, base: Path) -> str:
@@ -247,7 +252,7 @@ ENV_PARSERS: dict[Callable[[str, object, Path], object], Callable[[str], object]
     _allow: _split_commas,
     _flag: _parse_flag,
 }
-"""The function that converts the text of an environment variable before validation, for each validator.
+"""Maps a validator to the function that parses an environment variable's text before that validator runs.
 
 A validator that is not listed here receives the text unchanged.
 """

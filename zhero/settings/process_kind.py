@@ -13,7 +13,7 @@ import time
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
 RELOADER_WAIT_S = 60.0
-"""How long a node watches whether its process becomes the auto-reloader of a development server."""
+"""How long a node keeps checking whether its process has turned into the auto-reloader of a development server."""
 POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
@@ -29,7 +29,7 @@ def is_test() -> bool:
 
 
 def id_of_test_run() -> str:
-    """Return the id that a test runner shares with its subprocesses. Each worker of a parallel run has its own."""
+    """Return the id that a test runner shares with its subprocesses. Parallel test workers have different ids."""
     if "PYTEST_XDIST_WORKER" in os.environ:
         return f"{os.environ.get('PYTEST_XDIST_TESTRUNUID', '')[:8]}-{os.environ['PYTEST_XDIST_WORKER']}"
     if "PYTEST_VERSION" in os.environ:
@@ -45,12 +45,13 @@ def _is_unittest() -> bool:
 
 
 def _pytest_pid() -> int:
-    """Return the process id of the pytest process that runs or started this process.
+    """Return the process id of pytest, which is either this process or one of its ancestors.
 
-    On a system without /proc, return 0; all test runs of a project then share one cluster.
+    On a system without /proc, return 0. All test runs of a project then share one cluster.
 
-    The pytest process may never import zhero, so zhero cannot make it export an id. But pytest sets PYTEST_VERSION only
-    after it has started. It is therefore the nearest ancestor process that was started without that variable.
+    The pytest process does not always import zhero, so zhero cannot make it export an id. But pytest sets
+    PYTEST_VERSION only after it has started. So pytest is the nearest ancestor process that was started without that
+    variable.
     """
     pid = os.getpid()
     try:

@@ -41,11 +41,14 @@ SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
 JOURNAL_WAIT_MS = 1_000
-"""How long an enqueue call waits for the journal's disk write, if the user has not configured a journal explicitly."""
-DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
-"""The settings that would connect a process to the live application's cluster or journal.
+"""The longest time that an enqueue call waits for the journal to be written to disk.
 
-A test run ignores these settings in the project file.
+This limit applies only to the default journal, and not to a journal that the user has configured.
+"""
+DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
+"""The settings that a test run ignores if they come from the project file.
+
+These settings would connect the tests to the cluster or the journal of the real application.
 """
 
 
@@ -143,7 +146,7 @@ class Settings:
         former: tuple[str, ...] = ()
         name_origin = name_warning = ""
         if is_reloader():
-            name_origin = "the parent of a debug reloader has its own cluster"
+            name_origin = "the auto-reloader process of a development server has its own cluster"
         elif self.origins["cluster"] == "default" and is_test():
             name_origin = "a test run has its own cluster"
         elif self.origins["cluster"] == "default":
@@ -156,14 +159,14 @@ class Settings:
         return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
 
     def slots(self) -> list[Path]:
-        """Return the directories whose numbered subfolders may hold journals of this project's nodes.
+        """Return the directories that can contain journals of this project's nodes, one per numbered subfolder.
 
         The list is empty if this node has no journal, or has a fixed journal folder.
         """
         return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
 
     def former_slots(self) -> list[Path]:
-        """Return the existing directories in which earlier deployments of this project may have left journals.
+        """Return the directories that might still contain journals from earlier releases of the application.
 
         zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         """
@@ -287,7 +290,12 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
     values["workers"] = 0
-    origins.update(dict.fromkeys((*DEPLOYMENT_SETTINGS, "workers"), "not used: this is the parent of a debug reloader"))
+    origins.update(
+        dict.fromkeys(
+            (*DEPLOYMENT_SETTINGS, "workers"),
+            "ignored, because this process is the debug reloader of a development server",
+        )
+    )
 
 
 def _journal_root(project: Project) -> Path:
