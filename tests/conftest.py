@@ -44,7 +44,7 @@ SLOW_FILES = {
 
 SIMULATIONS = TESTS / "simulation"
 SEEDS_FILE = SIMULATIONS / "test_seeds.py"
-SEEDS_TEST = "test_seed_violates_no_invariant"
+SEEDS_TEST = "test_random_simulation_violates_no_invariant"
 QUICK_SEEDS_COUNT = 10
 """Number of seeds of `SEEDS_TEST` that `make test` runs. All other tests in `SIMULATIONS` are slow."""
 
