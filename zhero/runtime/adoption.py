@@ -41,31 +41,50 @@ from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
-"""Delay before the first scan for orphaned journals. It lets nodes that start together lock their journals first."""
+"""Delay before the first scan for orphaned journals (journals that no process has locked).
+
+During the delay, other nodes that start at the same time can lock their own journals.
+"""
 JOINING_SCAN_INTERVAL_S = 0.5
-"""Time between scans for orphaned journals while this node waits for the members that it knew before its restart."""
+"""Time between scans for orphaned journals while this node, after a restart, waits for its former peers."""
 SCAN_INTERVAL_S = 5.0
 SCAN_AFTER_DEPARTURE_S = 0.5
-"""Delay between a member's departure and the scan for orphaned journals. A process unlocks its journal last."""
+"""Time to wait after a member has left before scanning for orphaned (unused) journals.
+
+The delay is needed because a stopping process unlocks its journal as its last step.
+"""
 RETRY_INTERVAL_S = 60.0
-"""Time before another attempt to recover an orphaned journal that could not be used or was not emptied."""
+"""Time to wait before trying again after the recovery of an unused journal failed or left jobs in the journal."""
 RECOVERY_POLL_S = 0.05
 RECONCILE_TIMEOUT_S = 10.0
-"""Time for a recovery node to find out which shards it is still the primary of. `solo_after` is added to it."""
+"""Time limit for a temporary node that recovers a journal to learn which shards are still its own.
+
+The actual limit is this value plus the `solo_after` setting.
+"""
 HANDOFF_TIMEOUT_S = 5.0
-"""Time limit for a recovery node to hand off its jobs. Remaining jobs stay in the journal for a later attempt."""
+"""Time limit for passing the jobs of a recovered journal to other members.
+
+Jobs that were not passed on in time stay in the journal for a later attempt.
+"""
 SHUTDOWN_GRACE_S = 2.0
-"""Time that recovery nodes still get to find out which shards they own, once the regular node starts to leave."""
+"""Time that journal recoveries still get after this process's node has begun to shut down.
+
+Each recovery runs a temporary node, which uses this time to learn which shards are still its own.
+"""
 RECOVERY_NODES_MAX_COUNT = 8
-"""Limit on concurrent recovery nodes. Each needs four threads and a connection to every member."""
+"""Maximum number of journals that are recovered at the same time.
+
+Each recovery runs a temporary node, which needs four threads and a connection to every member.
+"""
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
 def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
-    """Return whether this process can run temporary extra nodes (recovery nodes) to recover orphaned journals.
+    """Return whether this process can run temporary extra nodes to recover the journals of stopped nodes.
 
-    A recovery node listens on a random port, which all members must be able to reach. It would also count towards a
-    majority, so there are no recovery nodes in majority mode. `endpoint` is the address of the regular node.
+    A temporary node listens on a random port, so all members must be able to reach any port of this host. In majority
+    mode the result is False, because a temporary node would count towards the majority. `endpoint` is the address of
+    this process's normal node.
     """
     host, port = parse_endpoint(config.bind) or ("", 0)
     _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
@@ -119,13 +138,13 @@ class JournalAdopter:
         self._expect_recovery()
 
     def is_recovering(self) -> bool:
-        """Return whether an orphaned journal may still contain jobs or results that no member knows about."""
+        """Return whether a journal of a stopped node might still contain jobs or results that no member knows about."""
         return time.monotonic() < self._recovering_until and not self._stopping.is_set()
 
     def stop(self) -> None:
-        """Stop scanning for orphaned journals.
+        """Stop scanning for orphaned (unused) journals.
 
-        A recovery that is in progress may finish handing off its jobs, because aborting it would run jobs twice.
+        A recovery that is in progress is allowed to finish. Aborting the recovery would make jobs run twice.
         """
         if not self._stopping.is_set():
             self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
@@ -142,7 +161,7 @@ class JournalAdopter:
             await recovery_node.close()
 
     def close_in_child(self) -> None:
-        """Close the descriptors that a forked child has inherited from the recovery nodes."""
+        """In a forked child process, close the file descriptors of the temporary nodes that recover journals."""
         for recovery_node in self._recovery_nodes:
             recovery_node.close_in_child()
 
@@ -194,10 +213,11 @@ class JournalAdopter:
                         await self._stopping.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
-        """Return whether every journal on this host belongs to a regular member, so that nothing is left to recover.
+        """Return whether no journal on this host is left to recover.
 
-        Journals whose recovery has been postponed are ignored. A locked directory is not enough: the process that holds
-        the lock may be a node that has not joined yet, or a recovery node that is still handing off jobs.
+        That is true if a normal cluster member has locked each journal. A lock by another process is not enough: that
+        process could be a node that has not joined yet, or a temporary node that is still recovering the journal.
+        Journals whose recovery has been postponed are ignored.
         """
         now, in_recovery = time.monotonic(), {recovery_node.folder for recovery_node in self._recovery_nodes}
         pids = [
@@ -211,7 +231,7 @@ class JournalAdopter:
     # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
-        """Lock and return the data directories whose journals need recovery.
+        """Find the data directories that have an unused journal with data to recover. Lock them and return them.
 
         This call blocks, so run it in a thread.
         """
@@ -237,7 +257,7 @@ class JournalAdopter:
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 
     async def _run_recovery_nodes(self) -> None:
-        """Run one temporary node for each orphaned journal, until that node has handed off the journal's jobs."""
+        """Run one temporary node for each unused journal, until other members have taken over the journal's jobs."""
         # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
         if not self._stopping.is_set():
@@ -271,7 +291,7 @@ class JournalAdopter:
 
 
 class _RecoveryNode:
-    """A temporary node that hands off the jobs of one orphaned journal."""
+    """A temporary node that opens the journal of a stopped node and passes its jobs to other members."""
 
     def __init__(self, data_dir: DataDir, setup: DriverSetup) -> None:
         self.folder = data_dir.folder
@@ -281,7 +301,10 @@ class _RecoveryNode:
         self._is_open = False
 
     async def open(self) -> None:
-        """Open the orphaned journal and join the cluster. On failure, log a warning and leave the journal unchanged."""
+        """Open the journal that is being recovered, and join the cluster.
+
+        If that fails, log a warning and leave the journal unchanged.
+        """
         LOG.info("· recovering orphaned journal path=%s", self._data_dir.folder)
         try:
             await self._driver.open(self._stack)
@@ -294,9 +317,9 @@ class _RecoveryNode:
 
     @property
     def is_settled(self) -> bool:
-        """Whether this recovery node knows which shards it is still the primary of.
+        """Whether this temporary node has learned which shards in the recovered journal are still its own.
 
-        Also true if the node is not open.
+        The value is also True if the node is not open.
         """
         return not self._is_open or self._driver.is_settled
 
@@ -305,9 +328,9 @@ class _RecoveryNode:
             self._driver.leave(0)
 
     async def hand_off(self, alive: Collection[NodeId]) -> bool:
-        """Hand off the jobs, leave the cluster and unlock the data directory.
+        """Pass the journal's jobs to other members, leave the cluster and unlock the data directory.
 
-        Return whether the journal is still needed.
+        Return True if the journal still has data that must be recovered later.
         """
         if self._is_open:
             await self._driver.leave(HANDOFF_TIMEOUT_S)
@@ -318,7 +341,7 @@ class _RecoveryNode:
         return is_needed
 
     async def close(self) -> None:
-        """Close this recovery node and unlock its data directory, without handing off any jobs."""
+        """Close this temporary node and unlock its data directory. The jobs stay in the journal."""
         self._is_open = False
         await self._stack.aclose()
         self._data_dir.close()
@@ -331,7 +354,7 @@ class _RecoveryNode:
 
 
 def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> bool:
-    """Return whether the journal still has data to recover. Remove the journal if it has no such data."""
+    """Remove the journal if it has no data left to recover. Return True if the journal was kept."""
     from .journal.orphans import inspect_journal, remove_journal
 
     summary = inspect_journal(data_dir.folder)
@@ -343,7 +366,10 @@ def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> boo
 
 
 def _errors_only_logger() -> logging.Logger:
-    """Return a logger that logs only errors. Recovery nodes use it, so that their joining and leaving is not logged."""
+    """Return a logger that logs only errors.
+
+    The temporary nodes that recover journals use this logger, so that they do not log when they join and leave.
+    """
     logger = logging.Logger("zhero", logging.ERROR)
     logger.parent = LOG
     return logger

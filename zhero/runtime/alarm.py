@@ -13,9 +13,15 @@ from collections.abc import Callable
 from .clock import Clock
 
 CHECK_INTERVAL_MS = 5
-"""Time between computations of the engine's next deadline on a busy node. A timeout can be late by this much."""
+"""Time between two computations of the engine's next deadline while the node is busy.
+
+As a result, a timeout can fire up to this many milliseconds late.
+"""
 CHECK_DELAY_MS = 2
-"""Delay before an idle node that gets work recomputes its deadline. The new job is sent to its worker first."""
+"""Time that an idle node waits, after it gets a job, before it computes the engine's next deadline.
+
+The computation is delayed so that the job reaches its worker first.
+"""
 
 
 class Alarm:
@@ -37,7 +43,10 @@ class Alarm:
             self._reschedule(deadline_ms)
 
     def check_soon(self, now_ms: int) -> None:
-        """Make the timer fire soon, because a message or call may have given the engine an earlier deadline."""
+        """Make the timer fire within a few milliseconds, so that the engine's next deadline is computed again.
+
+        Call this after any message or call that could have moved that deadline to an earlier time.
+        """
         if self._at_ms is None or self._at_ms > now_ms + CHECK_INTERVAL_MS:
             self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms + CHECK_DELAY_MS))
 

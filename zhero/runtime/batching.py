@@ -44,7 +44,8 @@ def batch_key(call: Enqueue, unbatched_tasks: Container[str] = ()) -> Hashable |
 class EnqueueBatch:
     """A single `Enqueue` call that contains the jobs of many callers.
 
-    The batch has the methods of a future. When it receives the engine's answer, it gives each caller its own part.
+    The batch has the methods of a future. When the engine answers the batch, each caller receives the answer for its
+    own job.
 
     Args:
         first: The call that starts the batch.
@@ -71,7 +72,7 @@ class EnqueueBatch:
         return True
 
     def done(self) -> bool:
-        """Return whether every caller has been answered or has cancelled."""
+        """Return whether every caller in the batch has either received an answer or cancelled its call."""
         return all(waiter.done() for waiter in self._waiters)
 
     def set_result(self, answer: Answer) -> None:
@@ -99,7 +100,7 @@ class EnqueueBatch:
 
 
 def fail_waiter(waiter: Waiter | EnqueueBatch, error: BaseException) -> None:
-    """Set the error on a future or batch, unless it is already done."""
+    """Set `error` as the exception of a future or of a batch. Do nothing if the future or batch is already done."""
     if waiter.done():
         return
     if not isinstance(waiter, asyncio.Future):
@@ -124,7 +125,7 @@ class Batcher:
     def add(self, key: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
         """Add an enqueue call to the batch that has the same `key`. Return True if a new batch had to be started.
 
-        With `in_order`, the call may join only the newest batch, so that it is not submitted before an earlier call.
+        If `in_order` is true, the call is added only to the newest batch. This keeps the calls in their original order.
         """
         batch = self._open.get(key)
         if batch is not None and (not in_order or batch is self.batches[-1]) and batch.try_add(call, waiter):

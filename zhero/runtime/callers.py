@@ -19,11 +19,11 @@ from .batching import Batcher, EnqueueBatch, Waiter, batch_key, fail_waiter
 from .mailbox import Mailbox, ThreadCall
 
 CALLS_PER_ITERATION = 100
-"""Number of calls after which a caller must yield to the event loop. Each job of a batch counts as a call."""
+"""Maximum number of calls that a caller makes before it yields to the event loop. Each batched job counts as a call."""
 
 
 class Callers:
-    """The calls from this process to the engine that still wait for an answer.
+    """A component that submits this process's calls to the engine, and tracks each call until it is answered.
 
     Calls are accepted between `open` and `close`.
 
@@ -71,7 +71,8 @@ class Callers:
     def define(self, specs: list[TaskSpec]) -> None:
         """Record which tasks have the `unique` option, so that their enqueue calls are never batched.
 
-        The reason is that a `NOT_ACCEPTED` answer to a batch does not contain the id that each job was given.
+        A duplicate job gets the id of the existing job. If the engine answered a batch with `NOT_ACCEPTED`, the callers
+        could not learn these ids.
         """
         self._unbatched_tasks = {spec.name for spec in specs if spec.unique is not None}
 
@@ -144,7 +145,7 @@ class Callers:
         return future
 
     def on_loop_iteration(self) -> None:
-        """Submit the enqueue calls that were batched in the last loop iteration.
+        """Submit the batches of enqueue calls that were collected during the previous iteration of the event loop.
 
         Never call this from within `submit`.
         """
@@ -186,9 +187,10 @@ class Callers:
                     waiter.on_cancel(self._loop, partial(self._forget, ref))
 
     def _merge_enqueues(self, thread_calls: list[ThreadCall]) -> list[ThreadCall | EnqueueBatch]:
-        """Return the calls as a new list in which consecutive, compatible enqueue calls are merged into batches.
+        """Return a new list of the calls, with consecutive enqueue calls merged into batches where possible.
 
-        Only consecutive calls are merged, because a thread that does not wait for each answer relies on their order.
+        Only consecutive calls are merged, to preserve the order. A thread can send several calls without waiting for
+        the answers, and expects the calls to run in that order.
         """
         merged: list[ThreadCall | EnqueueBatch] = []
         batch: EnqueueBatch | None = None

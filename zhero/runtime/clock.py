@@ -18,9 +18,15 @@ from functools import partial
 
 NS_PER_MS = 1_000_000
 READ_GAP_MAX_NS = 1_000_000
-"""Maximum time between reading the steady clock and the wall clock. Readings further apart are not compared."""
+"""Maximum time between reading the monotonic clock and reading the wall clock.
+
+If more time has passed, the two readings are not used to compute the offset between the clocks.
+"""
 ROUNDING_NS = 1_000
-"""Margin that is added to a sleep time, so that rounding to float seconds cannot shorten sleeps of up to ten years."""
+"""Nanoseconds that are added to each sleep time, so that the conversion to float seconds never shortens the sleep.
+
+The margin is large enough for sleeps of up to ten years.
+"""
 
 
 def _select_steady_clock() -> Callable[[], int]:
@@ -76,7 +82,9 @@ class Clock:
         self._skipped_ns += ms * NS_PER_MS
 
     def wall_offset_ms(self) -> int | None:
-        """Return how far the wall clock is ahead of `now_ms`, or None if reading the two clocks took too long.
+        """Return the wall clock time minus `now_ms()`, in milliseconds.
+
+        Return None if the result would be inaccurate because too much time passed between reading the two clocks.
 
         The offset is 0 until the system's wall clock is changed. `skip` does not affect the offset.
         """

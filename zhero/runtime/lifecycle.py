@@ -49,9 +49,9 @@ T = TypeVar("T")
 LOOP_CHECK_INTERVAL_S = 1.0
 """How often a thread that waits for the node checks whether the node's loop has been closed."""
 JOIN_MAX_S = 5.0
-"""How long `stop` waits for the node's thread to exit. Threads that jobs left running can delay that exit."""
+"""How long `stop` waits for the node's thread to exit. The exit can be slow if jobs have left threads running."""
 EXIT_NOTICE_AFTER_S = 2.0
-"""Time after which a node that finishes its jobs at program exit logs why the process is still running."""
+"""If a node needs longer than this to finish its jobs at program exit, it logs why the process is still running."""
 
 
 class NodeState(Enum):
@@ -80,7 +80,7 @@ _PAST_RUNNING = (NodeState.DRAINING, NodeState.CLOSING, NodeState.CLOSED, NodeSt
 
 
 class StartAborted(NotRunning):
-    """Raised when the caller that was starting the node is cancelled. Another caller may start the node again."""
+    """Raised if the call that was starting the node is cancelled. The node can be started again afterwards."""
 
 
 class Lifecycle:
@@ -149,7 +149,10 @@ class Lifecycle:
 
     @property
     def is_forked(self) -> bool:
-        """Whether the node was started in a parent process. This also detects forks that bypass Python's hooks."""
+        """Whether this process is a fork of the process that started the node.
+
+        The check compares process ids, so it also detects forks that bypass Python's fork hooks.
+        """
         return self._pid not in (0, os.getpid())
 
     # --- start ----------------------------------------------------------------------------------------------------
@@ -205,7 +208,7 @@ class Lifecycle:
     def _claim_start(self) -> bool:
         """Change the state from NEW to STARTING.
 
-        Return whether this call changed it, so the caller must start the node.
+        Return True if this call made the change. The caller is then responsible for starting the node.
         """
         program_exit.register(self)  # first, so that a forked child replaces the lock even if it is held
         with self._lock:
@@ -226,9 +229,10 @@ class Lifecycle:
             self._fail_start(opened, error)  # the event loop could not be created
 
     def _fail_start(self, opened: Future[None], error: Exception | None = None) -> None:
-        """Reset the state to NEW after a failed attempt to start, unless that attempt is already over.
+        """Reset the state to NEW after an attempt to start the node has failed.
 
-        The caller must first close everything that the attempt has opened.
+        Do nothing if that attempt has already ended. Before calling this method, close everything that the attempt has
+        opened.
         """
         with self._lock:
             if self.state is not NodeState.STARTING or self._opened is not opened:
@@ -354,7 +358,8 @@ class Lifecycle:
     def stop(self, timeout_s: float) -> int:
         """Stop the node, wait until it is closed, and return the number of accepted jobs that will not run.
 
-        On the node's own loop, where waiting would block the shutdown, request the stop and return 0.
+        If this method is called on the node's own event loop, it only requests the stop and returns 0. Waiting there
+        would block the shutdown.
         """
         closed = self.stop_within(timeout_s)
         if closed is None or (self.is_on_loop and not closed.done()):
@@ -374,9 +379,9 @@ class Lifecycle:
             self._thread.join(JOIN_MAX_S)
 
     async def wait_closed(self) -> int:
-        """Wait on any loop until the node is closed, and return the number of accepted jobs that will not run.
+        """Wait until the node is closed, and return the number of accepted jobs that will not run.
 
-        Cancelling the wait does not affect the node.
+        This method works on any event loop. Cancelling the call does not affect the node.
         """
         lost_count = await _result_of(self._closed)
         if self._thread not in (None, threading.current_thread()) and self._thread.is_alive():
@@ -428,7 +433,7 @@ class Lifecycle:
         self._finish(0, asyncio.run(self._close()))
 
     def _run_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run the node's event loop, which is not running now, in a new thread, so that the node can shut down."""
+        """Run the node's stopped event loop in a new thread, because the node needs a running loop to shut down."""
 
         def run_loop() -> None:
             waiting = self.wait_closed()
@@ -464,7 +469,7 @@ class Lifecycle:
             self._wait(closed)
 
     def after_fork(self) -> None:
-        """Mark the node as unusable in a forked child."""
+        """In a forked child process, mark the node as unusable. The node keeps running in the parent process."""
         self._lock = threading.RLock()  # the old lock may be held by a thread that exists only in the parent
         if self.state not in (NodeState.NEW, NodeState.CLOSED):
             self._transition(NodeState.FORKED)
@@ -472,7 +477,7 @@ class Lifecycle:
 
 
 async def _result_of(future: Future[T]) -> T:
-    """Await a concurrent future on any loop. Cancelling the wait does not cancel the future."""
+    """Await a `concurrent.futures.Future` from any event loop. Cancelling this call does not cancel the future."""
     wrapped = asyncio.wrap_future(future)
     # Retrieve the exception, or asyncio would report it as never retrieved.
     wrapped.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -45,9 +45,15 @@ from ..views.log import format_event, printable
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
-"""Maximum number of log lines about the cluster per `WINDOW_S`. It allows hundreds of nodes to join and leave."""
+"""Maximum number of log lines about the cluster in `WINDOW_S` seconds.
+
+The limit is high enough to log hundreds of nodes that join and leave.
+"""
 MISBEHAVED_MAX_COUNT = 1_000
-"""Maximum number of misbehaving peers that are remembered to avoid repeated warnings. Then the record is cleared."""
+"""Maximum number of misbehaving peers that the logger remembers in order to avoid repeated warnings.
+
+When this number is reached, the logger forgets all of these peers.
+"""
 RATE_LIMITED_EVENTS = (
     *(
         MembershipConfirmed,
@@ -104,7 +110,7 @@ class EventLogger:
             self._log.log(*log_line, extra=extra)
 
     def warn(self, text: str) -> None:
-        """Log a warning that peers can trigger, subject to the rate limit."""
+        """Log a warning unless the rate limit is exceeded. Use this for warnings that a peer can trigger often."""
         if not self._count_and_check_limit(self._now_s()):
             self._log.warning("%s", printable(text))
 
@@ -138,7 +144,10 @@ class EventLogger:
         return True
 
     def _check_recently_logged(self, peer: Incarnation, now: float) -> bool:
-        """Return whether this peer's misbehavior was logged in the last `WINDOW_S`. If not, record it as logged now."""
+        """Return whether a warning about this peer was logged in the last `WINDOW_S` seconds.
+
+        If not, record `now` as the time of the latest warning.
+        """
         if now - self._misbehavior_logged_at.get(peer, -WINDOW_S) < WINDOW_S:
             return True
         if len(self._misbehavior_logged_at) >= MISBEHAVED_MAX_COUNT:

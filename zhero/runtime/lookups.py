@@ -33,7 +33,7 @@ REPEAT_S = 0.2
 
 @dataclass(slots=True)
 class _Lookup:
-    """A call that looks up a job by its id, and that began while orphaned journals were being recovered.
+    """A request for a job by its id that arrived while the journals of stopped nodes were being recovered.
 
     Attributes:
         is_last_try: Whether the recovery was over when the call was last repeated.
@@ -46,9 +46,10 @@ class _Lookup:
 
 
 class HeldLookups:
-    """The job lookups that are repeated until their job is found or all orphaned journals have been recovered.
+    """A component that repeats unsuccessful job lookups while the journals of stopped nodes are being recovered.
 
-    The lookups come from this process and from its clients. Use this object only on the node's event loop.
+    A lookup is repeated until its job is found or the recovery is over. The lookups come from this process and from its
+    clients. Use this object only on the node's event loop.
 
     Attributes:
         is_recovering: Returns whether journals remain to be recovered. None if this node never recovers journals.
@@ -65,7 +66,11 @@ class HeldLookups:
             self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
 
     def holds(self, caller: Hashable, answer: Answer) -> bool:
-        """Return whether to withhold this answer, because the job was not found and will be looked up again."""
+        """Return True if the caller must not receive this answer yet.
+
+        That is the case if the job was not found but could be in a journal that is being recovered. This method then
+        schedules another lookup.
+        """
         lookup = self.pending.get(caller)
         if lookup is None:
             return False

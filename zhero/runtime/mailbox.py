@@ -16,7 +16,7 @@ from ..errors import NotRunning
 
 
 class ThreadCall(Future[Answer]):
-    """An engine call from another thread. The object is also the future for the call's answer.
+    """A call to the engine from another thread. The same object serves as the future that receives the answer.
 
     The thread can cancel the future at any time. An answer that arrives after that is dropped.
     """
@@ -34,7 +34,10 @@ class ThreadCall(Future[Answer]):
             super().set_exception(exception)
 
     def on_cancel(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
-        """Run the callback on the loop if the caller cancels this call, or has already cancelled it."""
+        """Arrange for `callback` to run on the event loop when this call is cancelled.
+
+        The callback also runs if the call has already been cancelled.
+        """
 
         def on_done(thread_call: Future[Answer]) -> None:
             if thread_call.cancelled():
@@ -77,9 +80,9 @@ class Mailbox:
         self._collect()
 
     def put(self, call: Call) -> Future[Answer]:
-        """Submit a call from any thread, and return the future for its answer.
+        """Submit a call to the engine from any thread, and return a future for the answer.
 
-        Cancelling the future abandons the call.
+        Cancel the future to stop waiting for the answer.
         """
         thread_call = ThreadCall()
         thread_call.call = call

@@ -25,7 +25,7 @@ from typing import Any, Protocol
 POLL_S = 0.02
 _THREAD_POOLS, _PROCESS_POOLS = "concurrent.futures.thread", "concurrent.futures.process"
 _BEFORE_ALL_FINALIZERS = 1_000
-"""Exit priority in `multiprocessing`, whose own finalizers use at most 20."""
+"""A priority that makes this module's exit hook run before those of `multiprocessing`, which use at most 20."""
 
 _threading: Any = threading  # for its private names
 _python_shutdown: Callable[[], None] = _threading._shutdown
@@ -46,7 +46,10 @@ _finalizer_pid = 0
 
 
 def register(node: RunningNode) -> None:
-    """Arrange for the node to shut down gracefully at program exit, and for `after_fork` to run in forked children."""
+    """Register a running node, so that it shuts down gracefully when the program exits.
+
+    If the process forks, the node's `after_fork` method is called in the child process.
+    """
     global _finalizer_pid
     _nodes.add(node)
     process = sys.modules.get("multiprocessing.process")
@@ -69,9 +72,10 @@ def _after_fork() -> None:
 
 
 def _before_multiprocessing_exit() -> None:
-    """Shut the nodes down gracefully before a `multiprocessing` child process closes its queues and pools.
+    """In a `multiprocessing` child process, shut down the nodes before the process closes its queues and pools.
 
-    Such a process closes them before it waits for its threads, so the usual exit hook would run too late.
+    Such a process closes its queues and pools before it waits for its threads, so the usual exit hook would run too
+    late.
     """
     # Other threads may wait for the main thread to end, so they cannot be joined here. `_shutdown` drains after them.
     if _nodes and all(_is_pool_thread(thread) for thread in _program_threads()):
@@ -79,7 +83,7 @@ def _before_multiprocessing_exit() -> None:
 
 
 def _shutdown() -> None:
-    """Run instead of `threading._shutdown`, and keep thread and process pools usable until all nodes have stopped."""
+    """Replace Python's `threading._shutdown`, to keep thread and process pools usable until all nodes have stopped."""
     if not _nodes:
         _python_shutdown()
         return
@@ -142,7 +146,10 @@ def _pool_threads(module: str, registry: str) -> Any:
 
 
 def _is_pool_thread(thread: threading.Thread) -> bool:
-    """Return whether the thread belongs to a `concurrent.futures` pool. It ends only when the pool's exit hook runs."""
+    """Return whether the thread belongs to a `concurrent.futures` pool.
+
+    Such a thread does not end until the exit hook of `concurrent.futures` runs.
+    """
     workers = _pool_threads(_THREAD_POOLS, "_threads_queues")
     return thread in workers or thread in _pool_threads(_PROCESS_POOLS, "_threads_wakeups")
 
@@ -159,10 +166,11 @@ def _is_idle_pool_thread(thread: Any) -> bool:
 
 @contextlib.contextmanager
 def _new_threads_allowed() -> Generator[None]:
-    """Allow new threads and forks on CPython 3.12.0 to 3.12.2, which refuse them once the main thread has ended.
+    """Allow new threads and forks after the main thread has ended. CPython 3.12.0 to 3.12.2 normally refuse them.
 
-    Later releases fixed this (CPython issue 113964). The three affected ones offer no way around it but to clear the
-    interpreter's flag. Their memory layout is fixed, and the flag is written only if it and its neighbours look right.
+    Later releases fixed this (CPython issue 113964). On the three affected releases, the only workaround is to clear a
+    flag in the interpreter's memory. The flag's position is fixed in these releases. As a precaution, the flag is
+    cleared only if it and the neighbouring fields have the expected values.
     """
     if sys.implementation.name != "cpython" or not (3, 12, 0) <= sys.version_info[:3] <= (3, 12, 2):
         yield

@@ -26,7 +26,10 @@ FALLBACK_AFTER_S = 0.1
 
 
 class CallerThread:
-    """A substitute for `JobThreadPool` in tests. If possible, it runs jobs in the thread that created this object."""
+    """A replacement for `JobThreadPool` that is used in tests.
+
+    If possible, jobs run in the test's own thread, which is the thread that created this object.
+    """
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
@@ -38,9 +41,10 @@ class CallerThread:
         self._pool = pool
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Run `work` in `context`.
+        """Call `work` inside the given `contextvars` context.
 
-        The test's thread runs it if that thread calls `wait` in time; otherwise the pool does.
+        If the test's thread calls `wait` within `FALLBACK_AFTER_S` seconds, that thread runs `work`. Otherwise a thread
+        of the fallback pool runs `work`.
         """
         assert self._pool is not None
         loop = asyncio.get_running_loop()

@@ -119,7 +119,10 @@ class SaveRequest(NamedTuple):
 
 
 _SAVE_REPLY_PREFIX = b"\x93"
-"""The first byte of a reply to a `SaveRequest` (a msgpack array of three). It distinguishes replies from new jobs."""
+"""The first byte of the node's reply to a `SaveRequest`. In msgpack, this byte starts an array of three items.
+
+The child process uses the byte to distinguish such a reply from a new job.
+"""
 
 
 def pack_save_reply(number: int, error: str) -> bytes:
@@ -185,7 +188,8 @@ def main() -> None:
 class _Reporter:
     """The component of a child process that sends a job's progress, checkpoints and result to the node.
 
-    A background thread sends the progress, so the latest update is sent even if the job reports nothing further.
+    A background thread sends the progress updates. As a result, the latest update reaches the node even if the job
+    never reports progress again.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -204,7 +208,7 @@ class _Reporter:
         future = pending_save()
         with self._lock:
             if running is not self.running:
-                future.set_result("this run has already finished")
+                future.set_result("cannot save a checkpoint: this run of the job has already finished")
                 return future
             self._last_save_number += 1
             self._pending_saves[self._last_save_number] = running, state, future
@@ -326,7 +330,9 @@ def _run(
 
 
 def snooze_if_deleted(path: str | None) -> Raised | None:
-    """Return a result that postpones the job if a deploy has deleted the task's file or zhero itself, or else None.
+    """Check whether a deploy has deleted the task's file or zhero itself.
+
+    If so, return a result that postpones the job. Otherwise return None.
 
     Call this only before the job has started.
     """

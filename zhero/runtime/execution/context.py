@@ -57,11 +57,14 @@ class RunningJob:
 
 
 ProgressCallback = Callable[[RunningJob, Progress], None]
-"""A function that receives a run's progress. It may be called from any thread, at any rate."""
+"""A callback that receives the progress updates of a running job. Calls can come from any thread, at any rate."""
 
 
 SaveCallback = Callable[[RunningJob, bytes], "concurrent.futures.Future[str]"]
-"""A function that stores a run's checkpoint. Its future resolves to an error message, or to "" on success."""
+"""A callback that stores the checkpoint of a running job.
+
+The callback returns a future, which resolves to "" on success and otherwise to an error message.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,8 +185,8 @@ class Context:
         data = encode(state, "state")
         if len(data) > CHECKPOINT_MAX_BYTES:
             raise ParamsInvalid(
-                f"the checkpoint's state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: "
-                "store it elsewhere and save its key"
+                f"the checkpoint is too large: it has {len(data)} bytes, and the limit is {CHECKPOINT_MAX_BYTES}. "
+                "Store the data elsewhere and save only its key"
             )
         if self._on_save is None:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
@@ -222,7 +225,10 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
-"""The `Context` of a direct `task.run()` call. Such a call uses no worker slot, so it does not set `RUNNING`."""
+"""The `Context` of a task that was called directly with `task.run()`, instead of being enqueued.
+
+Such a call uses no worker slot, so `RUNNING` is not set.
+"""
 PROGRESS_INTERVAL_S = 0.25
 """Minimum time between two progress updates that are sent for one running job."""
 
@@ -243,7 +249,10 @@ def _raise_if_not_saved(error: str) -> None:
 
 
 def redact_current(text: str) -> str:
-    """Return a copy of the text with the sensitive arguments of the current job or `task.run()` call redacted."""
+    """Return a copy of the text that hides the values of the current job's sensitive arguments.
+
+    This also works inside a direct `task.run()` call.
+    """
     inline = INLINE.get(None)
     for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
         if running is not None and (redactor := running.redactor()) is not None:
@@ -290,7 +299,7 @@ def current() -> Context:
     context = current_or_none() or INLINE.get(None)
     if context is None:
         raise NotRunning(
-            "zhero.current() was called outside a job: only code that a node runs as a job has a current job "
-            "(a thread that the job started has one only in a copy of the job's context)"
+            "zhero.current() was called outside a job. To call it in a thread that a job has started, run the thread "
+            "in a copy of the job's context, for example with asyncio.to_thread()"
         )
     return context

@@ -61,7 +61,10 @@ class CoroutineRunner:
         return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
 
     async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> CallResult:
-        """Await the awaitable that a synchronous task function returned, in the `context` in which the function ran."""
+        """Await the awaitable that a synchronous task function returned.
+
+        `context` is the `contextvars` context that the function used. The awaitable runs in the same context.
+        """
         coroutine, value = context.run(_start_awaitable, awaitable)
         if coroutine is not None:
             value = await self._drive(Suspended(coroutine, context, value), run)
@@ -76,7 +79,8 @@ class CoroutineRunner:
     def _drive(self, suspended: Suspended, run: Run) -> Generator[Any, Any, Any]:
         """Run a suspended coroutine to its end.
 
-        Whenever the coroutine executes, it has its own context and `current_run`.
+        Each time the coroutine resumes, this method enters the coroutine's `contextvars` context and sets
+        `current_run`.
         """
         coroutine, context, yielded = suspended.coroutine, suspended.context, suspended.yielded
         while True:

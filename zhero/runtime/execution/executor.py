@@ -56,22 +56,28 @@ from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
 SHORT_JOB_S = 0.001
-"""Mean run time below which the executor requests jobs in advance, so that short jobs are handled in batches."""
+"""Jobs count as short if their mean run time is below this value. The executor prefetches short jobs in batches."""
 PREFETCH_PER_WORKER = 32
 """Number of jobs that are requested in advance for each worker slot while jobs are short."""
 PREFETCH_PER_WORKER_MAX = 128
 PREFETCH_TARGET_S = 0.004
-"""Approximate total run time of the jobs that are requested in advance per worker slot, to save round trips."""
+"""Approximate number of seconds of work that the executor prefetches for each worker slot, to save round trips."""
 BURST_S = 0.001
-"""Time for which a worker may run jobs that never suspend, before it must let the event loop do other work."""
+"""Maximum time that a worker runs coroutine jobs without a break. The worker then yields to the event loop."""
 RUN_TIME_MARGIN = 1.5
-"""Safety factor during shutdown: a job starts only if the time left is this multiple of its task's mean run time."""
+"""Safety factor for starting jobs during a shutdown.
+
+A job starts only if the remaining time is at least this factor times the mean run time of the job's task.
+"""
 CANCEL_RETRY_S = 1.0
 """Time after which a job that ignores its cancellation is cancelled again."""
 CLOSE_CANCELS_MAX = 3
-"""Number of times `close` cancels a coroutine, `CANCEL_RETRY_S` apart, before closing it by force."""
+"""Number of times that `close` cancels a coroutine before it closes the coroutine by force.
 
-RUN_IS_STALE = "this run is stale: its job has finished or was reassigned to another node"
+`close` waits `CANCEL_RETRY_S` seconds between the attempts.
+"""
+
+RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 
 _MEAN_WEIGHT = 1 / 8
 _INITIAL_MEAN_S = 10 * SHORT_JOB_S
@@ -220,7 +226,10 @@ class Executor:
             await asyncio.wait(self._resume_tasks)
 
     def _enable_force_close(self) -> None:
-        """Make the next cancellation forcibly close the coroutines that have ignored earlier cancellations."""
+        """Prepare to close by force the coroutines that have ignored their cancellation.
+
+        These coroutines are closed when they are cancelled the next time.
+        """
         self._log.warning("force-closing jobs that ignore cancellation: %s", self._describe_active_jobs())
         self._coroutines.force_close = True
 
@@ -243,9 +252,9 @@ class Executor:
         self._deadline, self._drain_s = time.monotonic() + drain_s, drain_s
 
     def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
-        """Return those runs that are likely to finish before the shutdown deadline.
+        """During a shutdown, return those jobs that will probably finish before the deadline.
 
-        Report the others as not started.
+        Report the other jobs to the driver as not started.
         """
         remaining_s = max(0.0, self._deadline - time.monotonic())
         fitting: list[Run] = []
@@ -275,7 +284,7 @@ class Executor:
     def clear_queue(self) -> None:
         """Drop the jobs that are waiting for a worker slot.
 
-        This node has left the cluster, so they will run elsewhere.
+        Call this after the node has left the cluster. Other nodes will run these jobs.
         """
         self._queue.clear()
 
@@ -303,7 +312,9 @@ class Executor:
         return not in_thread or active.handler.polls_stop
 
     def interrupt(self, job: JobId) -> bool:
-        """Stop a job because the node is stopping, and report the job as interrupted so that another node runs it.
+        """Stop a job because this node is shutting down.
+
+        Report the job as interrupted, so that another node can run it.
 
         Returns:
             False if the job runs in a thread, which cannot be interrupted.
@@ -320,8 +331,9 @@ class Executor:
             self._arm_timer(active.deadline)
         elif active.handler.mode == "thread":
             self._log.warning(
-                "! %s is still running in a thread, which cannot be interrupted. It may start again on another node "
-                "before this process has exited, and exceed its limits. Raise drain_timeout to let it finish",
+                "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"
+                " node while it still runs here, which can exceed its limits. Increase `drain_timeout` to let such "
+                "jobs finish",
                 _describe_job(active.run),
             )
             return False
@@ -339,9 +351,9 @@ class Executor:
         self._processes.restart_children()
 
     def take_started(self) -> list[JobId]:
-        """Return the ids of the jobs that started since the last call.
+        """Return the ids of the jobs that have started since the last call of this method.
 
-        Jobs that succeeded without suspending are omitted.
+        A coroutine job that succeeded without ever yielding to the event loop is not included.
         """
         taken, self.started = self.started, []
         self._is_wake_pending = False
@@ -409,9 +421,9 @@ class Executor:
         return self._slots.waiting_count
 
     def prefetch_count(self) -> int:
-        """Return how many jobs to request in advance, in addition to one per slot.
+        """Return how many extra jobs this node should request in advance, beyond one job for each worker slot.
 
-        The result is 0 unless jobs are short.
+        The result is 0 unless the mean run time of jobs is below `SHORT_JOB_S`.
         """
         if self._mean_s < SHORT_JOB_S and not self._off_loop_count:
             oldest = next(iter(self._active.values())) if self._active else None
@@ -609,7 +621,7 @@ class Executor:
         self._wake_once()
 
     def _report_missing_task(self, run: Run) -> None:
-        """Dead-letter a job whose task was removed while the job was queued here."""
+        """Fail a job permanently, because its task was removed from this node while the job was waiting to start."""
         failure = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
         finished = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED, failure=failure))
         report_run(run, finished)
@@ -640,9 +652,9 @@ class Executor:
         self._wake_once()
 
     def _is_cancelled_with_loop(self, result: CallResult) -> bool:
-        """Return whether the job ended because `asyncio.run` is cancelling all tasks at shutdown.
+        """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown.
 
-        A worker can notice this cancellation before the node's own asyncio task does.
+        This check is needed because a job can receive that cancellation before the node has begun to stop.
         """
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
@@ -650,7 +662,7 @@ class Executor:
     # --- deadlines ------------------------------------------------------------------------------------------------
 
     def _arm_timer(self, at: float) -> None:
-        """Make sure that deadlines are checked no later than `at`."""
+        """Set the timer so that the deadlines of running jobs are checked no later than the monotonic time `at`."""
         if self._timer is not None:
             if self._timer_at <= at:
                 return
@@ -677,7 +689,7 @@ class Executor:
     def _cancel_worker(self, active: _ActiveRun) -> float:
         """Cancel the worker coroutine that executes a job.
 
-        Return when to cancel it again if the job is still running.
+        Return the `time.monotonic` time for the next attempt to cancel, in case the job is still running then.
         """
         active.worker.cancel()
         active.deadline = time.monotonic() + CANCEL_RETRY_S
@@ -725,7 +737,10 @@ class Executor:
             self._wait_for_slot(active)
 
     def _wait_for_slot(self, active: SlotHolder) -> None:
-        """Block the calling thread until its job has a worker slot again. A job that was abandoned needs no slot."""
+        """Block the calling thread until the thread's job has a worker slot again.
+
+        If the executor has already given up on the job, return without a slot.
+        """
         resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
         try:

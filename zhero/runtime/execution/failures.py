@@ -14,9 +14,9 @@ from ...core.schema.values import (
 from ...errors import Signal
 
 TRACEBACK_MAX_BYTES = 16 * 1024
-"""Size limit of a traceback. The end is kept, because it shows the error."""
+"""Maximum size of a traceback. A longer traceback loses its beginning, because the end shows the error."""
 MESSAGE_MAX_LENGTH = 4 * 1024
-"""Length limit of an exception message, in characters. The beginning is kept."""
+"""Maximum length of an exception message, in characters. A longer message is cut off at the end."""
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 
@@ -43,7 +43,10 @@ def _traceback_text(error: BaseException) -> str:
 
 
 def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback without its leading frames from zhero. If all frames are from zhero, keep them all."""
+    """Return the traceback without zhero's own frames at its start.
+
+    If all frames belong to zhero, return the traceback unchanged.
+    """
     foreign = trace
     while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_PACKAGE_PREFIX):
         foreign = foreign.tb_next

@@ -23,7 +23,7 @@ _is_child_of_job = False
 
 
 def is_child_of_job() -> bool:
-    """Return whether a job forked this process."""
+    """Return whether this process was forked by code that was running in a job."""
     return _is_child_of_job
 
 

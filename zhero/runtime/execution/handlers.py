@@ -73,7 +73,7 @@ class Handler:
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
         """Decide whether a job is done, retried, snoozed, cancelled or dead-lettered.
 
-        Return the report for its primary.
+        Return the decision as a report for the node that stores the job (the primary).
 
         Args:
             stop: Why the job was asked to stop, or None. After CANCELLED, a returned value still counts as success, and

@@ -40,8 +40,8 @@ def refuse_while_imported() -> None:
     multiprocessing = sys.modules.get("multiprocessing.process")  # if it is not imported, it did not start this process
     if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
-            "this process was started by multiprocessing, which imports the main module, and that import starts a "
-            f"node or client: {GUARD_HINT}"
+            "a node or client was started while multiprocessing was importing the main module in a child process: "
+            f"{GUARD_HINT}"
         )
 
 

@@ -50,7 +50,7 @@ from .results import CallResult, Raised
 EXIT_TIMEOUT_S = 1.0
 """Time that a child process gets to exit after closing its connection. After that, the child is killed."""
 REPLY_OVERHEAD_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
-"""Extra bytes that a child's message may have in addition to the result, for an error message and a traceback."""
+"""Space that a message from a child process can use for an error message and a traceback, in addition to the result."""
 
 _CHILD_COMMAND = "from zhero.runtime.execution.child import main; main()"
 
@@ -92,8 +92,8 @@ class ProcessPool:
         if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
             self._has_warned_of_deletion = True
             LOG.warning(
-                "! cannot start process jobs of %s: %s. They go back to the queue for another node and use no retry. "
-                "Stop or restart this node",
+                "! cannot start process jobs of %s: %s. The jobs return to the queue so that another node can run "
+                "them, and this does not count as a retry. Stop or restart this node",
                 source.name,
                 result.failure.message,
             )
@@ -124,7 +124,7 @@ class ProcessPool:
         self._idle.clear()
 
     async def close(self) -> None:
-        """Kill all child processes. Wait until they have exited, and the thread that started them has exited too."""
+        """Kill all child processes and wait until they have exited. Also stop the thread that started them."""
         self._closed = True
         if self._spawner is None:
             return
@@ -223,7 +223,7 @@ class ProcessPool:
 
 
 class _Child(asyncio.Protocol):
-    """The node's end of the connection to one child, which runs at most one job at a time."""
+    """The node's connection to one child process. A child process runs at most one job at a time."""
 
     def __init__(
         self,

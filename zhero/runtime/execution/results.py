@@ -49,7 +49,7 @@ class Raised:
 
 
 class NonRetryable(BaseException):
-    """A wrapper for an exception that the task's options exclude from retries.
+    """A wrapper for an exception that must not cause a retry, according to the task's options.
 
     Attributes:
         error: The exception that the task raised.
@@ -65,7 +65,10 @@ class NonRetryable(BaseException):
 CallResult = Outcome | Raised
 """The result of a task call: an `Outcome` if the task succeeded, and `Raised` if it did not."""
 ResultOrAwaitable = CallResult | Awaitable[Any]
-"""The result of calling a synchronous task function. It is an awaitable if that function wraps a coroutine function."""
+"""The result of calling a synchronous task function.
+
+The result is an awaitable if the function returns one, for example because it wraps a coroutine function.
+"""
 
 
 def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
@@ -84,7 +87,10 @@ def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_b
 
 
 def decode_params(params: bytes) -> dict[str, Any] | Raised:
-    """Decode a job's arguments. If they are invalid, return a failure that allows no retry, which would not help."""
+    """Decode a job's arguments.
+
+    If the arguments are invalid, return a permanent failure, because a retry would fail in the same way.
+    """
     try:
         values = decode(params)
     except ParamsInvalid as error:
@@ -110,15 +116,18 @@ def result_from_value(value: object, result_max_bytes: int) -> CallResult:
         return replace(SUCCEEDED, failure=Failure(type(error).__name__, str(error)))
     if len(result) > result_max_bytes:
         text = (
-            f"the result has {len(result)} bytes, more than the {result_max_bytes} allowed: "
-            "store it elsewhere and return its key"
+            f"the result has {len(result)} bytes, more than the {result_max_bytes} allowed: store the data elsewhere "
+            "and return only its key"
         )
         return replace(SUCCEEDED, failure=Failure("ResultTooLarge", text))
     return Outcome(Status.SUCCEEDED, result)
 
 
 def result_from_exception(error: BaseException) -> Raised:
-    """Convert an exception from a task into a result, honoring `Retry`, `Snooze` and `Discard`."""
+    """Convert an exception that a task raised into a `Raised` result.
+
+    The exceptions `Retry`, `Snooze` and `Discard` determine what happens to the job next.
+    """
     if isinstance(error, NonRetryable):
         return Raised(failure_from_exception(error.error), "dead", error.status)
     try:

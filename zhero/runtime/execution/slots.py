@@ -23,7 +23,7 @@ from .context import RunningJob
 
 
 class SlotHolder(RunningJob):
-    """A running job, with the state that records whether it occupies a worker slot.
+    """A running job that also records whether it currently occupies a worker slot.
 
     Attributes:
         has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
@@ -67,7 +67,11 @@ class Slots:
         self._closed = False
 
     def close(self) -> None:
-        """Drop the queued jobs. Running jobs that need their slot back will get the slots of the workers that exit."""
+        """Drop the jobs that have not started.
+
+        A running job that gave up its slot to wait for another job can still continue. It gets a slot when a worker
+        exits.
+        """
         self._closed = True
         self._queue.clear()
 
@@ -80,7 +84,11 @@ class Slots:
         self._start_worker()
 
     def release(self) -> None:
-        """Release a slot. A job that has finished waiting for another job gets the slot before any queued job does."""
+        """Release a worker slot.
+
+        A running job that is ready to continue after waiting for another job gets the slot first. Queued jobs come
+        second.
+        """
         while self.resuming:
             if _grant(self.resuming.popleft()):
                 return
@@ -89,7 +97,10 @@ class Slots:
             self.activate_worker()
 
     async def park(self) -> None:
-        """Suspend the calling worker, which is idle and holds no slot, until it is given a slot."""
+        """Make an idle worker coroutine sleep until it is given a slot.
+
+        The worker must not hold a slot when it calls this method.
+        """
         waiter = self._loop.create_future()
         self.parked.append(waiter)
         try:
@@ -109,7 +120,7 @@ class Slots:
         return holder.has_slot
 
     def begin_wait(self, holder: SlotHolder) -> None:
-        """Record that a running job has started to wait for another job, and free its slot if it still holds one."""
+        """Record that a running job has started to wait for another job, and release the waiting job's worker slot."""
         holder.wait_count += 1
         if holder.has_slot and not holder.is_finished:
             holder.has_slot = False
@@ -118,9 +129,9 @@ class Slots:
             self._on_waiting_changed()
 
     async def end_wait(self, holder: SlotHolder) -> None:
-        """Record that a job has finished waiting for another job.
+        """Record that a job has finished waiting for another job, and acquire a worker slot so that it can continue.
 
-        If the job waits for nothing else and has not been asked to stop, acquire a slot for it again.
+        No slot is acquired if the job still waits for other jobs, or if it has been asked to stop.
         """
         holder.wait_count -= 1
         if not self._needs_slot(holder):
@@ -156,7 +167,7 @@ class Slots:
 
 
 def _grant(waiter: asyncio.Future[None]) -> bool:
-    """Grant a slot to a waiter. Return False if the waiter has been cancelled."""
+    """Give a worker slot to the code that awaits the future `waiter`. Return False if that future was cancelled."""
     if waiter.done():
         return False
     waiter.set_result(None)

@@ -63,7 +63,7 @@ class JobThreadPool:
         self._created_count = 0
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Run `work` in `context` in a pool thread.
+        """Call `work` in a thread of the pool, inside the given `contextvars` context.
 
         If the caller is cancelled, `work` continues and its result is lost.
         """
@@ -83,7 +83,10 @@ class JobThreadPool:
             self._busy_count -= 1
 
     def close(self) -> None:
-        """Stop the idle threads. A busy thread is not waited for: it exits when its job ends or the process exits."""
+        """Stop the idle threads, without waiting for busy threads.
+
+        A busy thread exits when its job ends or when the process exits.
+        """
         try:
             while True:
                 self._calls.get_nowait()

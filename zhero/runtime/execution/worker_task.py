@@ -29,9 +29,10 @@ class WorkerTask(asyncio.Task[None]):
     __slots__ = ("_has_name", "_is_modified", "_references", "_weak_references")
 
     def record_baseline(self) -> None:
-        """Record the normal number of references to this asyncio task, to detect references that a job adds.
+        """Record how many references to this asyncio task normally exist.
 
-        The count includes the one reference that the executor adds for each running job.
+        A higher count later shows that a job has kept a reference. The recorded count includes the one reference that
+        the executor adds for each running job.
         """
         self._has_name = self._is_modified = False
         self._weak_references = getweakrefcount(self)
@@ -46,12 +47,15 @@ class WorkerTask(asyncio.Task[None]):
         )
 
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
-        """Add a callback, and mark this asyncio task as modified, so that it ends when the current job ends."""
+        """Add a callback that runs when this asyncio task ends.
+
+        The task is then not reused for another job, so the callback runs when the current job ends.
+        """
         self._is_modified = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
-        """Set the name, and mark this asyncio task as modified, so that the next job does not inherit the name."""
+        """Set the name of this asyncio task. The task is then not reused, so the next job does not inherit the name."""
         self._is_modified = self._has_name = True
         super().set_name(value)
 

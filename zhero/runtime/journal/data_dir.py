@@ -28,7 +28,7 @@ from ...errors import DataDirInvalid, DataDirLocked
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
-"""The name that the database file has temporarily while `orphans.close_unchanged` closes the database."""
+"""The temporary name of the database file while `orphans.close_unchanged` closes the database."""
 
 
 class DataDir:
@@ -67,14 +67,15 @@ class DataDir:
         mode = self.folder.stat().st_mode
         if os.name == "posix" and mode & stat.S_IWOTH:
             raise DataDirInvalid(
-                f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any of them could plant "
-                f"jobs for this node to run: chmod 700 {self.folder}"
+                f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any user could add jobs "
+                f"that this node would run. To fix this, run: chmod 700 {self.folder}"
             )
 
     def _check_location(self) -> None:
-        """Raise `DataDirInvalid` if the data directory is a copy of another one.
+        """Raise `DataDirInvalid` if the data directory is a copy of another directory.
 
-        The directory counts as the original if its inode is the recorded one, and its host or its device is too.
+        A file in the directory records the original inode, host and device. The inode must still match. The host or the
+        device must also match.
         """
         folder_stat, file = self.folder.stat(), self.folder / LOCATION_FILE
         host, inode, device = current = [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
@@ -112,7 +113,7 @@ def private_opener(path: str, flags: int) -> int:
 
 
 def _make_directories(folder: Path) -> None:
-    """Create the directory and its parents, and sync each new entry so that it survives a power failure."""
+    """Create the directory and its parents, and sync them to disk so that they survive a power failure."""
     missing = [folder] if not folder.exists() else []
     missing += [parent for parent in folder.parents if missing and not parent.exists()]
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -157,7 +158,9 @@ def make_private(file: Path) -> None:
 
 
 def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path] = ()) -> DataDir:
-    """Lock and return the first usable *slot*, which is one of the numbered data directories under `root`.
+    """Lock and return the first free data directory under `root`.
+
+    The data directories are named 0, 1, 2 and so on, and are called *slots*.
 
     Args:
         warnings: Receives a message for each slot that is skipped because of a problem.
@@ -185,11 +188,16 @@ def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path]
         with contextlib.suppress(OSError), (root.parent / ".gitignore").open("x", encoding="utf-8") as file:
             file.write("*\n")
         return data_dir
-    raise DataDirInvalid(f"all {SLOTS_MAX_COUNT} journal slots under {root} are in use")
+    raise DataDirInvalid(
+        f"no data directory is free for this node: all {SLOTS_MAX_COUNT} numbered directories under {root} are in use"
+    )
 
 
 def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
-    """Move a numbered data directory to the first unused number under `root`. If that fails, only add a warning."""
+    """Move the data directory `folder` into `root`, and name it with the lowest number that is not used there.
+
+    If the move fails, append a message to `warnings` instead of raising an exception.
+    """
     try:
         data_dir = DataDir(folder)
     except (DataDirLocked, DataDirInvalid) as error:
@@ -208,7 +216,8 @@ def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
                 return
     except OSError as error:
         warnings.append(
-            f"can't move the journal in {folder} to {root}: {error}; its jobs wait until a node starts with it"
+            f"can't move the journal in {folder} to {root}: {error}. The jobs in that journal will not run until a "
+            "node starts with that directory"
         )
     finally:
         data_dir.close()
@@ -223,7 +232,10 @@ def _slots(root: Path) -> list[Path]:
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
-    """Map each data directory that has a journal to the process that last locked it. No lock is taken."""
+    """Return a dict from each data directory with a journal to the id of the process that locked it last.
+
+    This function does not lock any directory.
+    """
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot

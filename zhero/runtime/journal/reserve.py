@@ -12,13 +12,14 @@ RESERVE_BYTES = 4 * 1024 * 1024
 PROBE_BYTES = 1024 * 1024
 """Size of the test write that checks whether the disk is full.
 
-File systems allocate space in blocks, so this must be more than a failed write can have needed.
+The test write must need more space than the journal write that failed. File systems allocate space in whole blocks, so
+the size is generous.
 """
 _RANDOM_BYTES = 1024 * 1024 + 1
-"""Length of the random pattern that is repeated to fill the reserve file.
+"""Length of the random pattern that is repeated to fill the file that reserves disk space.
 
-Generating random bytes is ten times slower than writing them, so they are reused. The pattern is longer than the
-compression window of file systems. Its length is odd, so that no two blocks are equal and can be deduplicated.
+The pattern is repeated because generating random bytes is ten times slower than writing them. The pattern is too long
+for file systems to compress. Its length is odd, so all blocks differ and a file system cannot deduplicate them.
 """
 _NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 

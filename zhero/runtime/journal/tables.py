@@ -102,7 +102,10 @@ _DAMAGE_CODES = {
 }
 
 Op = tuple[str, list[tuple[Any, ...]]]
-"""An SQL statement and the rows of values for it. `(*)` in the statement is replaced with placeholders for all rows."""
+"""A pair of an SQL statement and the rows of values to execute it with.
+
+Before execution, `(*)` in the statement is replaced with one group of `?` placeholders for each row.
+"""
 
 
 class Tables:
@@ -307,20 +310,23 @@ class Tables:
         return ops
 
     def segment_op(self, segment: int) -> Op:
-        """Return the SQL statement that writes the metadata row of one stored shard or replica (a segment)."""
+        """Return the SQL statement that writes the metadata of one shard or replica.
+
+        `segment` is the number of that shard or replica in the journal.
+        """
         body = _pack_state(self._segment_rows[segment])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(segment, body, checksum(segment, body))]
 
 
 def chunks_op(segment: int, first: int, chunks: list[JournalChunk]) -> Op:
-    """Return the SQL statement that inserts one row for each chunk of jobs. The rows are numbered from `first`."""
+    """Return an SQL statement that inserts one row per chunk (group of jobs). `first` is the first row's number."""
     packed = [(number, _pack_journal_chunk(chunk)) for number, chunk in enumerate(chunks, first)]
     rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
     return "INSERT INTO portions VALUES (*)", rows
 
 
 def merge_ops(ops: Iterable[Op]) -> Iterator[Op]:
-    """Merge consecutive inserts that use the same statement into one."""
+    """Combine consecutive inserts that have the same SQL text into a single insert with many rows."""
     last: Op | None = None
     for sql, rows in ops:
         if last is not None and last[0] == sql and "(*)" in sql:
@@ -340,7 +346,7 @@ def is_damage(error: sqlite3.Error) -> bool:
 
 
 def checksum(number: int, *parts: bytes) -> int:
-    """Return the CRC-32 of the parts, seeded with a number that identifies their row."""
+    """Return the CRC-32 of the byte strings in `parts`. The initial value is `number`, which identifies the row."""
     crc = number & 0xFFFFFFFF
     for part in parts:
         crc = crc32(part, crc)

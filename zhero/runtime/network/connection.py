@@ -129,7 +129,7 @@ class ClientConnection:
             self._socket.send(data)
 
     def send_soon(self, message: Message) -> None:
-        """Queue a small message, to be sent in one frame with the other messages of this event loop iteration.
+        """Queue a small message. All messages that are queued in one event loop iteration are sent in a single frame.
 
         Messages keep their order, even if calls to `send` and `send_soon` are mixed.
         """

@@ -43,16 +43,22 @@ from .watched import Socket
 
 LOG_INTERVAL_S = 60.0
 HANDSHAKE_WINDOW_S = HANDSHAKE_MS / 1000 + 1
-"""Time within which every accepted connection has either authenticated or been closed."""
+"""Maximum time from accepting a connection until the connection is either authenticated or closed."""
 UNAUTHENTICATED_MAX_COUNT = 1_024
-"""Maximum number of unauthenticated connections. The maximum is also at most a quarter of the descriptor limit."""
+"""Maximum number of unauthenticated connections.
+
+If a quarter of the process's file descriptor limit is less than this number, that lower value applies.
+"""
 UNAUTHENTICATED_MIN_COUNT = 16
 RESUME_CHECK_INTERVAL_S = 0.25
 """Interval between checks of whether the node can accept new connections again after a flood of connections."""
 INFLOW_CHECK_INTERVAL_S, INFLOW_RECHECK_INTERVAL_S = 0.5, 0.05
-"""Intervals between checks for peers that never finish a message. The shorter one applies while a peer is suspected."""
+"""Seconds between checks for peers that send data but never finish a message.
+
+The shorter interval applies while some connection has received many bytes without a complete message.
+"""
 INFLOW_CHECK_TIME_SHARE = 1 / 200
-"""Maximum fraction of the thread's time that is spent checking for peers that never finish a message."""
+"""Maximum fraction of the heartbeat thread's time that is used to check for peers that never finish a message."""
 READ_BATCH_MAX_COUNT = 100
 """Maximum number of authentication requests or connection events that are read from one socket in a row."""
 _ZAP = "inproc://zeromq.zap.01"
@@ -198,10 +204,11 @@ class Gate:
         self._wake_writer.close()
 
     def close_in_child(self) -> None:
-        """Close the inherited listeners and accepted connections in a forked child process.
+        """In a forked child process, close the inherited listening sockets and accepted connections.
 
-        Otherwise peers could still connect after the parent has died, and would consider it alive. libzmq's own state
-        is not touched, because the child never uses it.
+        Otherwise peers could still connect after the parent process has died, and would consider the node alive. This
+        method leaves libzmq's internal state unchanged, because the child process never uses libzmq's copy of the
+        sockets.
         """
         for listener in self._listeners:
             listener.close()
@@ -305,7 +312,10 @@ class Gate:
         self._try_resume()
 
     def _try_resume(self) -> None:
-        """Close the connections that wait to be accepted, and allow new ones if the flood of connections is over."""
+        """Check whether a flood of connections is over, and if so, accept new connections again.
+
+        In either case, first close the connections that are waiting to be accepted.
+        """
         self._resume_check_at = now = time.monotonic()
         self._resume_check_at += RESUME_CHECK_INTERVAL_S
         self._drop_old_samples(now)

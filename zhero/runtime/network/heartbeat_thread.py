@@ -209,7 +209,8 @@ class HeartbeatThread:
     def _warn_if_blocked(self, now: float, warned_mark: float) -> float:
         """Log a warning if the event loop is blocked, but only once for each stall.
 
-        Return the time at which the most recently reported stall began. Pass that value as `warned_mark` next time.
+        `warned_mark` is the start time of the last stall that was reported. Return the value to pass as `warned_mark`
+        in the next call.
         """
         mark = self._marked_at
         blocked_s = now - mark

@@ -41,7 +41,7 @@ from .sockets import (
 from .watched import Socket, WatchedSocket
 
 LOSS_REPORT_INTERVAL_S = 0.25
-"""Minimum time between two reports that the connection to one endpoint was lost. Extra reports are only delayed."""
+"""Minimum time between two "connection lost" reports for one endpoint. An earlier report is delayed, not dropped."""
 BATCH_INTERVAL_S = 0.1
 """Time for which incoming heartbeats are collected, so that they can be read together.
 
@@ -49,7 +49,7 @@ Waking up for heartbeats is most of the work of an idle node. With 50 members, b
 """
 BATCH_MAX_COUNT = 1_000
 SENDER_PREFIX_BYTES = 47
-"""Number of leading bytes of a heartbeat frame that identify the sender. They are equal in all of its heartbeats."""
+"""Length of the prefix that identifies the sender of a heartbeat. All heartbeats of one node have the same prefix."""
 _SUBSCRIBER_BACKLOG_MAX_COUNT = 8
 _QUEUED_HEARTBEATS_MAX_COUNT = 10_000
 _MONITOR = "inproc://zhero-beats"
@@ -83,7 +83,10 @@ class HeartbeatPublisher:
             linger_ms=0,
         )
         keyring.configure_server(self._socket)
-        error_prefix = "can't publish heartbeats (they need a second port: if the node's port is set, the next one) at"
+        error_prefix = (
+            "a node needs a second port for heartbeats (if its port is set, the next one), but can't publish "
+            "heartbeats at"
+        )
         try:
             with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
                 self.endpoint = bind(self._socket, endpoint, error_prefix)
@@ -145,7 +148,10 @@ class HeartbeatSubscriber:
         self._socket.start()
 
     def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
-        """Subscribe to a member's heartbeats, or update the member's endpoint. `key` is its `MemberInfo.secret_id`."""
+        """Subscribe to a member's heartbeats, or update the member's endpoint.
+
+        `key` is the id of the member's encryption key (`MemberInfo.secret_id`).
+        """
         if self._endpoint_of.get(incarnation) == endpoint:
             return
         self.disconnect(incarnation)
@@ -161,7 +167,10 @@ class HeartbeatSubscriber:
         self._incarnations_at.setdefault(endpoint, []).append(incarnation)
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Unsubscribe from a member. The connection stays open if another incarnation has the same endpoint."""
+        """Unsubscribe from a member's heartbeats.
+
+        The connection stays open if it is still needed for another incarnation at the same endpoint.
+        """
         endpoint = self._endpoint_of.pop(incarnation, None)
         if endpoint is None:
             return

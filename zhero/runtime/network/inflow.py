@@ -35,9 +35,15 @@ UNFINISHED_MAX_BYTES = 32 * MIB
 UNFINISHED_TOTAL_MAX_BYTES = 256 * MIB
 """Maximum size of all unfinished messages together."""
 PENDING_MAX_BYTES = 512 * MIB
-"""Maximum bytes that one connection may send after its last complete message while the event loop is blocked."""
+"""Maximum number of unread bytes on one connection while the event loop is blocked.
+
+The bytes are counted from the last complete message that was read.
+"""
 SUBSCRIBER_MAX_BYTES = 16 * 1024
-"""Maximum total bytes that a heartbeat subscriber may send, since libzmq stores them. About 700 bytes are normal."""
+"""Maximum total number of bytes that a heartbeat subscriber is allowed to send to this node.
+
+The limit is needed because libzmq keeps these bytes in memory. A normal subscriber sends about 700 bytes.
+"""
 _INFO_BYTES, _RECEIVED_OFFSET = 136, 128
 """Size of `struct tcp_info` up to and including `tcpi_bytes_received`, and the offset of that field."""
 
@@ -99,7 +105,7 @@ class Inflow:
 
     @property
     def has_suspicious(self) -> bool:
-        """Whether a connection has received many bytes but no complete message, so it needs another check soon."""
+        """Whether some connection has received many bytes but no complete message, and should be checked again soon."""
         return any(usage.suspicious_since is not None for usage in self._connections.values())
 
     def add_connection(self, descriptor: int) -> None:
@@ -153,7 +159,10 @@ class Inflow:
         return had_chance_to_be_read or usage.pending_bytes > PENDING_MAX_BYTES
 
     def _disconnect_largest(self, unfinished: list[tuple[int, int]], port: int) -> list[str]:
-        """Shut down connections, given as (size, descriptor) from largest to smallest, until the limits are met."""
+        """Shut down the connections with the largest unfinished messages, until the size limits are met.
+
+        `unfinished` has one `(size, descriptor)` pair for each connection, largest first.
+        """
         addresses: list[str] = []
         remaining_bytes = sum(size for size, _ in unfinished if size < sys.maxsize)
         for size, descriptor in unfinished:
@@ -170,10 +179,10 @@ class Inflow:
 
 @contextlib.contextmanager
 def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
-    """Provide a socket object for one of libzmq's descriptors, without taking ownership of it.
+    """Wrap one of libzmq's file descriptors in a socket object, for use in a `with` block.
 
-    libzmq may close the descriptor at any time, and another file may reuse the number. The value is None unless the
-    descriptor is still a socket on this port.
+    The descriptor stays open after the block. Yield None if the descriptor is no longer a socket on this port. That can
+    happen because libzmq can close the descriptor at any time, and another file can then reuse the number.
     """
     try:
         connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
@@ -187,7 +196,10 @@ def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
 
 
 def close_inherited(descriptor: int, port: int) -> None:
-    """Close an inherited libzmq socket in a forked child process, if it is still a socket on this port."""
+    """In a forked child process, close an inherited libzmq socket.
+
+    Do nothing if `descriptor` no longer refers to a socket on this port.
+    """
     with _borrowed(descriptor, port) as connection:
         if connection is not None:
             connection.close()

@@ -36,7 +36,9 @@ _REJECT_BATCH_MAX_COUNT = 10_000
 
 
 class PausableListener:
-    """A duplicate of one of libzmq's listening sockets. It is used to stop new connections temporarily.
+    """An object that can temporarily block new connections to a libzmq listening socket.
+
+    It works on a duplicate of the socket's file descriptor.
 
     Args:
         descriptor: libzmq's file descriptor for the socket.
@@ -77,7 +79,10 @@ class PausableListener:
                 pass
 
     def reject_pending(self) -> int:
-        """Accept and close all waiting connections, so that libzmq stops trying to accept them. Return their number."""
+        """Close all connections that are waiting to be accepted, and return how many there were.
+
+        This stops libzmq from trying to accept these connections.
+        """
         count = 0
         if self._spare is not None:
             os.close(self._spare)
@@ -97,7 +102,10 @@ class PausableListener:
         return count
 
     def close(self) -> None:
-        """Close the duplicate socket. Call this before libzmq closes the original, or the port would stay open."""
+        """Close the duplicated file descriptor.
+
+        Call this before libzmq closes the original descriptor. Otherwise the port would stay open.
+        """
         self._socket.close()
         if self._spare is not None:
             os.close(self._spare)

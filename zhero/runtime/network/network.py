@@ -182,7 +182,9 @@ class Network:
         return member, seeds
 
     async def _bind(self) -> tuple[str, str]:
-        """Bind the configured endpoint. If another node of this cluster on this host uses that port, bind a free port.
+        """Bind the configured endpoint.
+
+        If another node of this cluster on this host already uses that port, bind a free port instead.
 
         Returns:
             The endpoint that was requested, and the bound endpoint with its actual port.
@@ -205,7 +207,10 @@ class Network:
         return free_endpoint, inbox
 
     def _claim_shared_port(self) -> None:
-        """Start listening on the configured port too, if another node on this host was using it and has released it."""
+        """Try to listen on the configured port in addition to this node's current port.
+
+        This applies only if another node on this host was using the configured port when this node started.
+        """
         if self._shared_endpoint and self._transport.bind_shared_port(self._shared_endpoint):
             self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
             self._announce(self._entry)
@@ -262,7 +267,10 @@ class Network:
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def execute(self, effect: NetworkEffect) -> None:
-        """Perform a network action that the engine has requested. Do nothing before `listen` or after closing."""
+        """Perform a network operation that the engine has requested, such as sending a frame.
+
+        Do nothing if `listen` has not been called yet, or if the network is closed.
+        """
         if not self._is_open:
             return
         if isinstance(effect, Send):
@@ -350,7 +358,9 @@ def _has_hostname(endpoint: str) -> bool:
 
 
 def _heartbeat_endpoint(requested: str, inbox: str) -> str:
-    """Return the endpoint for heartbeats: the port after the configured one, or a free port if none is configured.
+    """Return the endpoint for publishing heartbeats.
+
+    Its port is the configured port plus 1. If no port is configured, its port is 0, which selects any free port.
 
     Raises:
         BindFailed: The configured port is the highest possible one.
@@ -358,5 +368,8 @@ def _heartbeat_endpoint(requested: str, inbox: str) -> str:
     host, port = parse_endpoint(inbox) or ("", 0)
     _, requested_port = parse_endpoint(requested) or ("", 0)
     if requested_port == PORT_MAX:
-        raise BindFailed(f"can't listen at {requested}: heartbeats need the next port too; choose a lower port")
+        raise BindFailed(
+            f"can't listen at {requested}: heartbeats need the next port too, but this is the highest port number."
+            " Choose a lower port"
+        )
     return format_endpoint(host, port + 1 if requested_port else 0)

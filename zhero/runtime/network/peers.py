@@ -33,9 +33,9 @@ from .watched import WatchedSocket
 TEMPORARY_CONNECTION_S = 5.0
 """Time for which a temporary connection stays open after its last use."""
 REFUSALS_BEFORE_REPORT_COUNT = 2
-"""Number of failed handshakes after which the node reports that a peer rejects it.
+"""Number of failed handshakes with a peer before this node reports that the peer refuses its connections.
 
-One failure is not enough, because the peer may just be stopping.
+One failure is not enough, because the peer might simply be shutting down.
 """
 TEMPORARY_CONNECTIONS_MAX_COUNT = 256
 _QUEUED_FRAMES_MAX = 1_000
@@ -140,9 +140,9 @@ class PeerConnections:
         return dealer
 
     def _reuse_temporary(self, address: tuple[str, str]) -> _Dealer | None:
-        """Make the temporary connection to this address permanent and return it.
+        """Reuse the temporary connection to this address as a permanent connection to a member.
 
-        Return None if no such connection exists.
+        Return the connection, or None if there is no temporary connection to this address.
         """
         dealer = self._temporary.pop(address, None)
         if dealer is not None:
@@ -169,9 +169,9 @@ class PeerConnections:
         return True
 
     def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
-        """Send a frame to whichever node listens at the endpoint.
+        """Send a frame to an endpoint without knowing which node listens there.
 
-        That node's encryption key is unknown, so try each key.
+        The encryption key of the receiver is unknown too, so the frame is sent once with each key.
         """
         for key in self._keyring.marks:
             address = endpoint, key
@@ -265,7 +265,10 @@ class PeerConnections:
         self._on_rejected(endpoint, reason)
 
     def _rejection_reason(self, parts: list[bytes]) -> str | None:
-        """Return why the sender of a reply is incompatible with this node, or None if the reply does not show that."""
+        """Return the reason why a peer has rejected this node, or None if the reply in `parts` is not a rejection.
+
+        A reply from another cluster or from an incompatible version counts as a rejection.
+        """
         try:
             frame = wire.decode(parts[0], self._tag)
         except wire.WireInvalid:

@@ -18,7 +18,10 @@ from collections.abc import Callable, Iterable
 from ...cluster.directory import NodeEntry, parse_endpoint
 
 REGISTRATION_WAIT_S = 1.0
-"""Time to wait for the node that uses a port to appear in local discovery. A node binds before it registers."""
+"""If the configured port is in use, how long to wait for another node on this host to register as its user.
+
+The wait is needed because a node binds its port before it registers in the runtime directory.
+"""
 POLL_INTERVAL_S = 0.02
 
 

@@ -29,7 +29,7 @@ from .inflow import Inflow
 from .watched import Socket, WatchedSocket
 
 WRONG_IDENTITY = "denied: another's name"
-"""The reason that is counted when a frame is dropped because its sender is not the node that authenticated."""
+"""The label for counting frames that are dropped because they name a sender other than the authenticated node."""
 
 ZmqContext = zmq.Context[Socket]
 
@@ -52,7 +52,7 @@ but reads nothing, as a stopped process does.
 HANDSHAKE_MS = 5_000
 BACKLOG = 1_024
 SKIP_BATCH_COUNT = 100
-"""Maximum number of parts that one read discards when a multipart message has too many parts."""
+"""Maximum number of excess parts of a multipart message that a single call of `MessageReader.read` discards."""
 CONNECTIONS_MAX_COUNT = 10_000
 """Maximum number of connections whose file descriptors a `MessageReader` caches."""
 _HANDSHAKE_FAILED = (
@@ -135,7 +135,10 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
 def monitor(
     context: ZmqContext, watched: WatchedSocket, endpoint: str, events: int, read: Callable[[Socket], None]
 ) -> WatchedSocket:
-    """Start reading the connection events of a socket through an inproc endpoint, on the running loop."""
+    """Start monitoring the connection events of a socket, such as disconnects, on the running event loop.
+
+    libzmq delivers the events through the inproc address `endpoint`.
+    """
     with watched.access() as socket:
         socket.monitor(endpoint, events)
     pair = context.socket(zmq.PAIR)
@@ -187,7 +190,7 @@ class HandshakeMonitor:
         if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.EAGAIN:
             return  # a timeout, not a refusal
         if value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
-            self._on_refused("only one side uses encryption: give both the same secret")
+            self._on_refused("only one of the two processes uses encryption: give both the same secret")
         else:
             self._on_refused("the peer has a different secret, or is not a zhero node")
 
@@ -203,7 +206,9 @@ class DropCounter:
 
 
 def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
-    """Read one multipart message. Keep at most `parts_max + 1` parts, so that the caller can detect too many parts.
+    """Read one multipart message, and return at most `parts_max + 1` of its parts.
+
+    The one extra part lets the caller detect that the message had too many parts.
 
     Raises:
         zmq.Again: No message is waiting.
@@ -240,7 +245,9 @@ class MessageReader:
         self.user = ""
 
     def read(self, socket: Socket) -> list[bytes]:
-        """Return the parts of the next message, or an empty list if this call only discarded parts of an oversized one.
+        """Return the parts of the next message.
+
+        Return an empty list if this call only discarded the excess parts of a message that has too many parts.
 
         Raises:
             zmq.Again: No message is waiting.
@@ -292,7 +299,11 @@ def _user_of(part: zmq.Frame) -> str:
 
 
 def encode_frame(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
-    """Encode a frame. If it is too large, encode each message as its own frame, and drop any that still do not fit."""
+    """Encode a frame, and split it if it is too large.
+
+    When a frame is split, each of its messages becomes a separate frame. A message that is too large by itself is
+    dropped.
+    """
     try:
         return (wire.encode(frame, tag),)
     except wire.WireInvalid:

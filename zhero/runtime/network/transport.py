@@ -47,7 +47,9 @@ def _ignore_rejection(endpoint: str, reason: str) -> None:
 
 
 class Transport:
-    """The sockets of one node, except those that the heartbeat thread uses for publishing and for authentication.
+    """The component that sends and receives the frames of one node over ZeroMQ sockets.
+
+    It owns all sockets except those for publishing heartbeats and for authentication, which the heartbeat thread uses.
 
     Args:
         cluster: The cluster name. Frames from other clusters are rejected.

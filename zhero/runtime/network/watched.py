@@ -68,7 +68,7 @@ class WatchedSocket:
 
     @contextmanager
     def access(self) -> Generator[Socket]:
-        """Provide the socket for the duration of the block, to bind, connect or set options."""
+        """Yield the underlying ZeroMQ socket, so that a `with` block can bind it, connect it or set its options."""
         try:
             yield self._socket
         finally:
@@ -134,7 +134,11 @@ class WatchedSocket:
         self.drain()
 
     def _batch(self, has_read: bool) -> None:
-        """Choose what triggers the next read: a timer while messages keep arriving, and otherwise the socket."""
+        """Decide when to read the socket next.
+
+        While messages keep arriving, a timer triggers the reads, so that messages are read in batches. Otherwise the
+        next incoming message triggers a read.
+        """
         if self._scheduled is not None or not self._is_reading:
             return
         if has_read:
