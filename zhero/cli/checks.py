@@ -22,9 +22,10 @@ Level = Literal["ok", "warning", "problem"]
 MIN_VERSIONS = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
 """The oldest supported version of Python and of each library that zhero needs."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
-"""The clock differences between hosts at which `zhero doctor` reports a warning and a problem.
+"""Thresholds for the clock difference between hosts: `zhero doctor` reports a warning above the first value.
 
-The difference matters because the node that accepts a job converts `run_at` with its own clock.
+Above the second value, it reports a problem. The difference matters because the node that accepts a job uses its own
+clock to convert `run_at` into a delay.
 """
 DESCRIPTORS_BASE, DESCRIPTORS_PER_MEMBER = 64, 8
 """The number of file descriptors that a node's process needs: a base amount, plus an amount for each member.
@@ -32,12 +33,16 @@ DESCRIPTORS_BASE, DESCRIPTORS_PER_MEMBER = 64, 8
 A node itself uses about 20, plus 5 or 6 for each member. The rest is for the application.
 """
 FREE_WARNING_BYTES, FREE_PROBLEM_BYTES = 256 * 1024 * 1024, 16 * 1024 * 1024
-"""The amounts of free space on the journal's disk below which `zhero doctor` reports a warning and a problem.
+"""Thresholds for the free space on the journal's disk: `zhero doctor` reports a warning below the first value.
 
-When the disk is full, a node frees a few MiB so that it can still record the jobs that are running.
+Below the second value, it reports a problem. When the disk is full, a node frees a few MiB so that it can still record
+the jobs that are running.
 """
 HEADROOM_MEMBER_COUNT = 50
-"""The number of members for which the limit on open files should be sufficient, even if the cluster is smaller now."""
+"""`zhero doctor` warns if the limit on open files is too low for a cluster with this many members.
+
+The check applies even if the cluster is smaller now.
+"""
 
 
 # --- observations -----------------------------------------------------------------------------------------------------
@@ -54,7 +59,7 @@ class RuntimeDirState:
 
 @dataclass(frozen=True, slots=True)
 class LocalEntry:
-    """A node's entry in the runtime directory. `is_running` is whether a process with the entry's pid exists."""
+    """The file that registers one local node for discovery. `is_running` is True if the node's process still exists."""
 
     entry: NodeEntry
     endpoint: str
@@ -119,7 +124,7 @@ class NodeProbe:
 
 @dataclass(frozen=True, slots=True)
 class SetupState:
-    """The observations of `zhero doctor` that can be made only if the settings are valid.
+    """The part of the information that `zhero doctor` can collect only if the settings are valid.
 
     Attributes:
         settings: The resolved settings.
@@ -165,7 +170,7 @@ class Observations:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check, printed as one line.
+    """The result of one check of `zhero doctor`, printed as one line.
 
     Attributes:
         what: The subject of the check.
@@ -184,7 +189,7 @@ class Finding:
 
 
 def evaluate(observations: Observations) -> list[Finding]:
-    """Run all checks. Return the findings in the order in which an operator should fix them."""
+    """Run all checks of `zhero doctor`. Return the results, starting with what an operator should fix first."""
     findings = [_check_versions(observations.versions)]
     if isinstance(observations.setup, str):
         findings.append(
@@ -229,7 +234,10 @@ def evaluate(observations: Observations) -> list[Finding]:
 
 
 def stale_entries(setup: SetupState) -> list[LocalEntry]:
-    """Return the registrations of local nodes whose process no longer exists and whose endpoint does not respond."""
+    """Return the registration files of dead nodes on this host.
+
+    A node counts as dead if its process no longer exists and its endpoint does not respond.
+    """
     return [
         local
         for local in setup.entries
@@ -238,7 +246,7 @@ def stale_entries(setup: SetupState) -> list[LocalEntry]:
 
 
 def worst_level(findings: Iterable[Finding]) -> Level:
-    """Return the most severe level among the findings."""
+    """Return the most severe level ("ok", "warning" or "problem") among the results of the checks."""
     levels = {finding.level for finding in findings}
     return "problem" if "problem" in levels else "warning" if "warning" in levels else "ok"
 
@@ -294,7 +302,10 @@ def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
         return Finding("runtime directory", "problem", errors[0])
     if errors:
         return Finding(
-            "runtime directory", "warning", errors[0], "processes that use only this directory will find no node"
+            "runtime directory",
+            "warning",
+            errors[0],
+            "a process that searches only this directory will not discover any node",
         )
     existing = [directory.path for directory in directories if directory.exists]
     if existing:
@@ -319,7 +330,8 @@ def _check_bind(setup: SetupState) -> Finding:
             return Finding(
                 "bind",
                 "problem",
-                f"{bind} is reachable only from this host, so the node to join, {remote_seeds[0]}, cannot connect back",
+                f"{bind} is reachable only from this host, so the remote node {remote_seeds[0]} in `join` cannot "
+                "connect back",
                 "bind to an address that the other host can reach (use insecure = true only in a fully trusted "
                 "network)",
             )
@@ -356,8 +368,8 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
         return Finding(what, "warning", found, "this is normal while those nodes start or stop")
     if all(result.refused for result in failed.values()):
         advice = (
-            "start a node there, or join a running node; a node that reaches no address in `join` starts alone after "
-            "5 s"
+            "start a node at that address, or join a running node. A node that reaches no address in `join` starts "
+            "alone after 5 s"
         )
     else:
         advice = f"check that a node of cluster {setup.cluster.name} runs there, and that no firewall blocks the port"
@@ -386,7 +398,9 @@ def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Fi
     level: Level = "ok"
     if result.version != version:
         level = "warning"
-        advice.append(f"this command uses zhero {version}, but the node does not: run the same version everywhere")
+        advice.append(
+            f"the node's version differs from this command's version (zhero {version}): run the same version everywhere"
+        )
     if result.ahead_ms is not None:
         off_ms = max(0, abs(result.ahead_ms) - result.uncertainty_ms)
         direction = "ahead" if result.ahead_ms > 0 else "behind"
@@ -407,7 +421,7 @@ def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Fi
 
 
 def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lagging: bool) -> Finding:
-    """Report the likely cause for a known node that does not respond."""
+    """Return a check result that names the likely reason why a known node does not respond."""
     if is_lagging:
         found = f"{endpoint} {result.error}; peers still receive its heartbeats, so its event loop is blocked"
         return Finding(

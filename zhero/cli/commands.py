@@ -116,7 +116,10 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[tuple[Path, str]]:
-    """Yield each journal folder that still holds jobs but that no running node uses, with a text such as "3 jobs"."""
+    """Yield the folders of journals that still contain jobs but that no running node uses.
+
+    Each folder is paired with a description of its contents, such as "3 jobs".
+    """
     alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
         for folder in unlocked_slots(slots):
@@ -128,7 +131,7 @@ def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[
 
 
 def summary(view: ClusterView) -> Iterator[str]:
-    """Yield the phrases of a one-line cluster summary. Counts of zero are omitted."""
+    """Yield the parts of a one-line cluster summary, such as "3 members" and "2 failed". Omit counts of zero."""
     if view.pauses:
         yield f"PAUSED {', '.join(map(shown_pause, view.pauses))}"
     active = [member for member in view.members if member.standing in ("alive", "suspect")]
@@ -244,7 +247,10 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _limit(args: argparse.Namespace) -> int | None:
-    """Return the maximum number of jobs to list. With `--json`, the default is no limit, because programs read it."""
+    """Return the maximum number of jobs to list, or None for no limit.
+
+    With `--json` there is no limit by default, because a program that reads the output expects all jobs.
+    """
     return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
 
 

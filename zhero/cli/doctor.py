@@ -14,7 +14,7 @@ from .probes import observe
 
 
 def doctor(args: argparse.Namespace) -> bool:
-    """Run the checks and print the findings. With `--fix`, also remove the registration files of dead nodes.
+    """Run the checks and print their results. With `--fix`, also remove the registration files of dead nodes.
 
     Returns:
         True if no check found a problem.
@@ -44,8 +44,8 @@ def doctor(args: argparse.Namespace) -> bool:
 def _resolve_settings(args: argparse.Namespace) -> Settings | str:
     """Return the settings, or an error message if the environment or a configuration file is invalid.
 
-    Such an error is a finding to report. An invalid command-line option is a usage error, as in every other command, so
-    it raises `ConfigError`.
+    `zhero doctor` prints that message as the result of a check. An invalid command-line option raises `ConfigError`
+    instead, as in every other command.
     """
     try:
         resolve()

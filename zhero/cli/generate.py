@@ -65,10 +65,10 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
     """
     function = to_snake_case(name)
     if not re.fullmatch(r"[A-Za-z0-9_ .:-]+", name) or not function.isidentifier() or function in RESERVED:
-        raise TaskInvalid(f"name {name!r}: use a valid Python function name, such as say_hello")
+        raise TaskInvalid(f"invalid task name {name!r}: use a valid Python function name, such as say_hello")
     package = folder.resolve().name
     if not package.isidentifier() or keyword.iskeyword(package):
-        raise TaskInvalid(f"folder {folder}: use a name that Python can import, such as tasks")
+        raise TaskInvalid(f"invalid tasks folder {folder}: use a name that Python can import, such as `tasks`")
     try:
         options.frequency_ms(frequency_ms)
     except ValueError as error:

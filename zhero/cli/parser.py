@@ -174,7 +174,11 @@ def build_parser(version: str) -> Parser:
         action="store_true",
         help="print the access token of the dashboard that your application serves, and exit",
     )
-    ui.add_argument("--read-only", action="store_true", help="disable all actions in the dashboard")
+    ui.add_argument(
+        "--read-only",
+        action="store_true",
+        help="make the dashboard read-only, so that users cannot retry or cancel jobs, for example",
+    )
     _add_connection_options(ui)
     doctor = add("doctor", "check this host and the cluster for problems, and suggest fixes", "zhero doctor")
     doctor.add_argument(
@@ -188,12 +192,12 @@ def build_parser(version: str) -> Parser:
 def _add_connection_options(command: argparse.ArgumentParser) -> None:
     """Add the options that a client command needs to find the cluster and connect to it."""
     _add_cluster(command)
-    _add_security_options(command, "connect without encryption, to nodes that run with --insecure")
+    _add_security_options(command, "connect without encryption; the nodes must also run with --insecure")
     command.add_argument(
         "--join",
         action="append",
         metavar="ENDPOINT",
-        help="node to connect to, such as tcp://127.0.0.1:7040; default: one of your nodes on this host",
+        help="node to connect to, such as tcp://127.0.0.1:7040; default: a node that runs on this host",
     )
 
 
@@ -253,14 +257,19 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     storage.add_argument(
         "--data-dir",
         metavar="DIR",
-        help="folder in which the node stores its jobs; default: the first unused of .zhero/CLUSTER/0, 1, ...",
+        help=(
+            "folder where the node stores its jobs; default: the first free one of .zhero/CLUSTER/0, "
+            ".zhero/CLUSTER/1 and so on"
+        ),
     )
     storage.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
     run.add_argument(
         "--durability",
         metavar="LEVEL",
-        help="how accepted jobs are stored: memory (not on disk), process (they survive a crash; the default) "
-        "or power (they also survive a power loss)",
+        help=(
+            "what accepted jobs must survive: `memory` writes nothing to disk, `process` (the default) survives a"
+            " crash, and `power` also survives a power loss"
+        ),
     )
     run.add_argument(
         "--drain-timeout",
@@ -308,7 +317,11 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
     when = plan.add_mutually_exclusive_group()
     when.add_argument("--cron", metavar="FIELDS", help='cron expression, such as "0 9 * * mon-fri"')
     when.add_argument(
-        "--every", dest="every_s", type=_parse_duration, metavar="DURATION", help="interval, such as 90s, 10m, 1h or 2d"
+        "--every",
+        dest="every_s",
+        type=_parse_duration,
+        metavar="DURATION",
+        help="time between two jobs, such as 90s, 10m, 1h or 2d",
     )
     plan.add_argument(
         "--tz", default="UTC", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC"
@@ -320,7 +333,7 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
     actions = plan.add_mutually_exclusive_group()
     for action, help_text in (
         ("pause", "pause the schedule"),
-        ("resume", "resume the schedule at its next due time"),
+        ("resume", "resume the paused schedule; the next job runs at the next scheduled time"),
         ("run-now", "enqueue one extra job of the schedule now"),
         ("remove", "remove the schedule"),
     ):
@@ -346,10 +359,17 @@ def _add_params(command: argparse.ArgumentParser, help_text: str) -> None:
 def _add_generate(generate: argparse.ArgumentParser) -> None:
     generate.add_argument("name", metavar="NAME", help="name of the task, such as say_hello; converted to snake case")
     generate.add_argument(
-        "--scope", choices=("any", "all"), default="any", help="run each job on one member (any) or on all members"
+        "--scope",
+        choices=("any", "all"),
+        default="any",
+        help="`any` runs each job on one member, and `all` runs it on every member",
     )
     generate.add_argument(
-        "--frequency", type=_parse_frequency, default=0, metavar="MS", help="run the task periodically at this interval"
+        "--frequency",
+        type=_parse_frequency,
+        default=0,
+        metavar="MS",
+        help="run the task periodically at this interval, in milliseconds",
     )
     generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="tasks folder; default: tasks")
 

@@ -25,7 +25,10 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
     where = {name: guess_value(text) for name, text in texts.items()}
     if await client.pause_typed(args.name, where, texts, lifted=True) is not None:
         return True
-    print_notice(f"task {args.name} is not paused with these arguments: `zhero status` lists what is paused")
+    print_notice(
+        f"nothing was resumed, because task {args.name} is not paused with these arguments. `zhero status` lists "
+        "the paused tasks"
+    )
     return False
 
 

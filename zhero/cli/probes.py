@@ -127,7 +127,10 @@ def _inspect_runtime_dir(path: Path, cluster: str) -> RuntimeDirState:
 
 
 def inspect_journal_disk(settings: Settings) -> JournalDisk | None:
-    """Return the free space in `data_dir`, or in the default journal folder of `zhero run` if that is not set."""
+    """Return the free disk space for journals, or None if the journal folder cannot be inspected.
+
+    The folder is the `data_dir` setting, or else the default folder of `zhero run`.
+    """
     folder = settings.data_dir or resolve_settings(cluster=settings.cluster, data_dir=AUTO).data_dir
     try:
         return None if folder is None else JournalDisk(str(folder), shutil.disk_usage(folder).free)
@@ -152,7 +155,10 @@ def _bind_error(endpoint: str) -> str:
     """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
     host, port = parse_endpoint(endpoint) or ("", 0)
     if port == PORT_MAX:
-        return f"{endpoint}: a node uses the next port number for heartbeats, but this is the highest port number"
+        return (
+            f"{endpoint} cannot be used: this is the highest port number, but a node also needs the next port for "
+            "heartbeats"
+        )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for number in (port, port + 1) if port else (0,):
         with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -195,7 +201,11 @@ def _is_local(endpoint: str) -> bool:
 
 
 async def _probe_cluster(setup: SetupState) -> SetupState:
-    """Probe the nodes that are registered on this host or named in `join`, and then the members that they report."""
+    """Contact every node that can be found, and return a copy of `setup` that includes the results.
+
+    First contact the nodes that are registered on this host or listed in the `join` setting. Then contact any further
+    members that those nodes report.
+    """
     first = [
         *(candidate.endpoint for candidate in setup.entries),
         *(endpoint for seed in setup.seeds for endpoint in seed.endpoints),
@@ -261,9 +271,10 @@ async def _probe(endpoint: str, setup: SetupState, known: _KnownMembers) -> Node
 
 
 def _result_from_handshake(client: Client, started_ms: float, ended_ms: float) -> NodeProbe:
-    """Build a probe result from a node's handshake reply.
+    """Build the result of a probe from the node's reply to the handshake.
 
-    The reply includes the node's clock, which the node read between the local times `started_ms` and `ended_ms`.
+    The reply includes the node's current time. The node read its clock at some point between `started_ms` and
+    `ended_ms`, which are times on the local clock.
     """
     welcome = client.welcome
     ahead_ms = round(welcome.now_ms - (started_ms + ended_ms) / 2) if welcome.now_ms else None

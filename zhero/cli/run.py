@@ -150,7 +150,7 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
         return Node(**options, drain_timeout=args.drain_timeout), reloader
     conflicting = [name for name, value in options.items() if value is not None]
     if conflicting:
-        raise ConfigError(f"{args.node} has its own settings, so --{conflicting[0]} cannot be used with it")
+        raise ConfigError(f"--{conflicting[0]} cannot be used with {args.node}, because that node has its own settings")
     if args.reload:
         raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
     return import_node(args.node), None

@@ -25,7 +25,7 @@ _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The status and job counters of the cluster at the time `at_s`, which is read from the monotonic clock."""
+    """One measurement of the cluster's status and job counters. `at_s` is its time on the monotonic clock."""
 
     at_s: float
     status: ClusterView
