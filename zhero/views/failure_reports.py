@@ -62,9 +62,9 @@ def report_run(run: Run, finished: RunReport) -> None:
 
 
 def report_finished(event: JobFinished) -> None:
-    """Report a finished job to the error trackers if it crashed, was lost, or is a workflow step that could not start.
+    """Report a job to the error trackers if it crashed, was lost, or is a workflow step that could not start.
 
-    The job's primary calls this function.
+    The node that stores the job (its primary) calls this function when the job has finished.
     """
     # A workflow step that could not start never reached a worker, so no worker has reported its failure.
     default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)

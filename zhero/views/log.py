@@ -170,9 +170,8 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             )
             if functions:
                 text += (
-                    f"; the task name refers to the functions {' and '.join(functions)}; if these are separate "
-                    "programs, "
-                    "give each its own cluster (ZHERO_CLUSTER)"
+                    f"; the task name refers to the functions {' and '.join(functions)}. If these functions belong to "
+                    "separate programs, give each program its own cluster (ZHERO_CLUSTER)"
                 )
             return logging.WARNING, text
         case FunctionMissing(task, function, replacement):
@@ -184,8 +183,8 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
         case DeadLetterDropped(job, task):
             return (
                 logging.WARNING,
-                f"! dead letter dropped task={task} id={format_job_id(job)}: the store is full, so it cannot keep "
-                "more failed jobs",
+                f"! dead letter dropped task={task} id={format_job_id(job)}: the storage for failed jobs is full, so "
+                "this job was deleted",
             )
         case ReportIgnored(job, attempt):
             return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"
@@ -237,8 +236,8 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
         case ProcessPaused(duration_ms):
             return (
                 logging.WARNING,
-                f"! node stalled duration={duration_ms}ms: this node starts no jobs until a peer confirms that it is "
-                "still a member",
+                f"! node stalled duration={duration_ms}ms: this node starts no jobs until a peer confirms that this "
+                "node is still a member",
             )
         case MembershipConfirmed():
             return logging.INFO, "· membership confirmed: this node starts jobs again"

@@ -27,8 +27,9 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
     Status.CRASHED: (JobCrashed, "crashed: the process that ran it died"),
     Status.LOST: (
         JobLost,
-        "is lost: its node died or stopped while the job may have been running, and the job must not start twice "
-        "(delivery='at_most_once'); check whether the job took effect before you enqueue it again",
+        "is lost: its node died or stopped, and the job may have been running at that time. The job was not "
+        "retried, because it must not start twice (delivery='at_most_once'). Check whether the job took effect before "
+        "you enqueue it again",
     ),
     Status.SKIPPED: (JobFailed, "was skipped: no member could run it"),
 }
@@ -52,7 +53,7 @@ def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
 def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for a broadcast job (`scope="all"`) that did not succeed on one member.
 
-    If that member died or left, the exception is `JobLost`, because no other member can run the job in its place.
+    If that member died or left, the exception is `JobLost`, because the job cannot be moved to another member.
     """
     if outcome.status is Status.LOST:
         return JobLost(

@@ -41,7 +41,7 @@ class PauseView:
 
 
 def decode_where(where: bytes) -> dict[str, Any]:
-    """Decode the argument values by which a pause rule selects jobs.
+    """Decode the argument filter of a `pause()` call, such as `{"customer": 7}`.
 
     Return an empty dict if decoding fails, which can happen if another version of zhero encoded the values.
     """
@@ -52,7 +52,7 @@ def decode_where(where: bytes) -> dict[str, Any]:
 
 
 def format_where(where: bytes) -> str:
-    """Format the argument values by which a pause rule selects jobs. Return "" if the rule applies to all jobs."""
+    """Format the argument filter of a `pause()` call as text. Return "" if all jobs of the task are paused."""
     return "" if where == NO_PARAMS else _format_params(decode_where(where))
 
 

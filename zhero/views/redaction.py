@@ -19,7 +19,7 @@ from urllib.parse import quote, quote_plus
 HIDDEN = "(hidden)"
 """The placeholder for a redacted value."""
 SUBSTRING_MIN_LENGTH = 4
-"""The minimum length at which a sensitive value is also hidden inside longer words.
+"""A sensitive value with at least this many characters is hidden even if it is part of a longer word.
 
 A shorter value is hidden only as a whole word. Otherwise the sensitive value `1` would hide every digit 1 in the text.
 """
@@ -44,7 +44,7 @@ def redact_keys(text: str) -> str:
 
 
 def safe_repr(value: object) -> str:
-    """Return the `repr` of a decoded value, or a substitute if the value is too large or too deeply nested."""
+    """Return `repr(value)`, or a fallback text if the value is too large or too deeply nested for `repr`."""
     try:
         return repr(value)
     except (ValueError, RecursionError):
@@ -135,9 +135,9 @@ def _replace_ranges(text: str, ranges: list[tuple[int, int]]) -> str:
 
 
 def _partial_match_length(text: str, value: str, end: str) -> int:
-    """Return the length of the fragment of `value` that remains where `text` was truncated.
+    """Return how many characters of `value` remain in `text` if truncating the text has cut through the value.
 
-    `end` is the side at which the text was truncated: "begin" or "end".
+    `end` is "begin" if the start of the text was removed, and "end" if its end was removed.
     """
     for length in range(min(len(value) - 1, len(text)), 0, -1):
         if text.startswith(value[-length:]) if end == "begin" else text.endswith(value[:length]):

@@ -21,7 +21,10 @@ from ..errors import (
 )
 
 _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
-    Refusal.UNKNOWN_TASK: (TaskNotFound, "no member has a task named {!r}: check that a node lists it in its tasks"),
+    Refusal.UNKNOWN_TASK: (
+        TaskNotFound,
+        "no member has a task named {!r}: check that at least one node has loaded this task",
+    ),
     Refusal.UNKNOWN_JOB: (
         JobNotFound,
         "job {} is not known: it never existed, or it finished and its result has expired (result_ttl)",
@@ -69,8 +72,8 @@ def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
     reason = f" ({detail})" if reported_id is None and detail else ""
     return NotAccepted(
         f"{subject} not replicated to the configured number of backups within accept_timeout{reason}. Such a job may "
-        "still run once it is replicated: wait for its result by its id, or cancel it. Enqueuing it again creates a "
-        "second job, so it may run twice, unless you choose the id yourself with options(id=...)",
+        "still run after replication completes. Use the job's id to wait for the result or to cancel the job. If you "
+        "enqueue the job again, it may run twice, unless you set its id with options(id=...)",
         job_id=ids[0] if ids else "",
         job_ids=tuple(ids),
     )
