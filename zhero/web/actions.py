@@ -19,14 +19,17 @@ from ..views.log import sanitize_untrusted
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
 CANCEL_TIMEOUT_S = 5.0
-"""How long the dashboard waits for a cancelled job to stop. A job that is still stopping then counts as cancelled."""
+"""How long the dashboard waits for a cancelled job to stop.
+
+After this time, the dashboard reports the job as cancelled even if the job has not stopped yet.
+"""
 
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
 
 
 async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, Any]:
-    """Run an action, log it, and return the JSON response.
+    """Perform a dashboard operation such as retry or cancel, log it, and return the JSON response.
 
     Args:
         hub: The node or client that performs the action.
@@ -67,7 +70,7 @@ async def _discard(hub: Hub, payload: Payload) -> int:
 
 
 async def _apply_to_dead_letters(hub: Hub, payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
-    """Apply an operation to the dead letters that the request selects, and return how many it affected."""
+    """Call `operation` for each permanently failed job that the request selects. Return the number of affected jobs."""
     if payload.get("all") is True:
         task, text = _string_field(payload, "task", optional=True), _string_field(payload, "text", optional=True)
         return await for_each_dead_letter(hub, task or None, operation, text)
@@ -88,9 +91,9 @@ async def _cancel(hub: Hub, payload: Payload) -> int:
 async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
     ids = payload.get("ids")
     if not isinstance(ids, list) or not all(isinstance(item, str) for item in cast("list[object]", ids)):
-        raise ParamsInvalid("ids: expected a list of job ids")
+        raise ParamsInvalid("`ids` must be a list of job ids")
     if len(cast("list[object]", ids)) > IDS_MAX_COUNT:
-        raise ParamsInvalid(f"ids: at most {IDS_MAX_COUNT} job ids are allowed in one request")
+        raise ParamsInvalid(f"`ids` is too long: at most {IDS_MAX_COUNT} job ids are allowed in one request")
 
     async def apply(job_id: str) -> bool:
         try:
@@ -120,11 +123,11 @@ async def _pause(hub: Hub, payload: Payload) -> list[str]:
     """Pause a task, and return the names of members that did not reply."""
     minutes = payload.get("minutes")
     if minutes is not None and (not isinstance(minutes, int | float) or isinstance(minutes, bool) or minutes <= 0):
-        raise ParamsInvalid("minutes: expected a positive number or null")
+        raise ParamsInvalid("`minutes` must be a positive number or null")
     try:
         until = None if minutes is None else timedelta(minutes=minutes)
     except (OverflowError, ValueError):
-        raise ParamsInvalid("minutes: the number is too large") from None
+        raise ParamsInvalid("the value of `minutes` is too large") from None
     return await hub.pause(_string_field(payload, "task"), until=until)
 
 

@@ -20,12 +20,17 @@ from .messages import Request, Response, text_response
 from .tokens import bearer_token, matches
 
 Allow = Callable[[Request], bool | str | Awaitable[bool | str | None] | None]
-"""A function that decides whether a request may view the dashboard. A string grants access and names the user."""
+"""A function that decides whether a request is allowed to view the dashboard.
+
+The function can return a user name instead of True to grant access.
+"""
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
 WRONG_PASSWORD_DELAY_S = 0.5
 """The delay of the reply to a wrong password."""
-HOW_TO_GET_TOKEN = "run `zhero ui --print-token` with the application's directory, user and environment"
+HOW_TO_GET_TOKEN = (
+    "run `zhero ui --print-token` in the application's directory, with the same user and environment variables"
+)
 
 _COOKIE_PREFIX = "zhero-token-"
 _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip", "via")
@@ -33,7 +38,7 @@ _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forward
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """A user who may view the dashboard. `may_act` is False if the user has read-only access."""
+    """A user who is allowed to view the dashboard. `may_act` is False if the user has read-only access."""
 
     name: str
     may_act: bool
@@ -138,7 +143,9 @@ class Guard:
 
 
 def csrf_error(request: Request) -> str:
-    """Return the reason why a request that changes state may be a cross-site forgery (CSRF), or "" if it is safe.
+    """Check a request that changes state for cross-site request forgery (CSRF).
+
+    Return the reason for refusing the request, or "" if the request is safe.
 
     The request must be JSON and must come from the dashboard's own origin. This is sufficient, because an HTML form
     cannot send JSON, and a script cannot send a request without revealing its origin.

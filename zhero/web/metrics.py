@@ -74,7 +74,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
         for entry in active
         for state, count in (("busy", min(entry.busy, entry.slots)), ("free", max(0, entry.slots - entry.busy)))
     ]
-    yield _format_family("zhero_slots", "gauge", "Worker slots by member and state", slots)
+    yield _format_family("zhero_slots", "gauge", "Number of busy and free worker slots on each member", slots)
 
     def gauge_by_member(name: str, help_text: str, value: Mapping[Incarnation, int]) -> str:
         return _format_family(
@@ -139,9 +139,9 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
 
 
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
-    """Return a copy of a member's statistics in which tasks without data have the value 0.
+    """Return a copy of a member's statistics, with zero counters added for the tasks that have no data yet.
 
-    Without this, a series would first appear with the value 1, and Prometheus would miss its first increase.
+    Otherwise a time series would first appear with the value 1, and Prometheus would miss its first increase.
     """
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
     durations = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
@@ -181,7 +181,7 @@ def _job_families(members: list[MemberStats], names: Mapping[Incarnation, str]) 
         )
     ]
     yield _format_family(
-        "zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned to a worker", waits
+        "zhero_job_wait_seconds", "histogram", "Time that a job waits for a worker after the job has become due", waits
     )
     lags = [
         ("", {"node": names[entry.member.incarnation]}, entry.loop_lag_ms / 1000)

@@ -103,7 +103,7 @@ def _row(job: JobView) -> dict[str, Any]:
 
 
 async def job(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the details of one job. For a finished job, return its result or error, unless that has expired."""
+    """Return the details of one job. For a finished job, return the result or error if it is still stored."""
     job_id = query.get("id", "")
     try:
         view = await hub.job(job_id)
@@ -131,7 +131,11 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
 
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return each task with the number of members that can run it, and its counters, durations and pause rules."""
+    """Return the list of tasks for the dashboard.
+
+    Each entry has the task's job counters, run durations and pause rules, and the number of members that can run the
+    task.
+    """
     status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(per_member=True)))
     member_counts: dict[str, int] = {}
     for member in status.members:
@@ -178,9 +182,9 @@ async def _fetch_stats(hub: Hub, call: GetStats) -> Stats:
 
 
 def _duration_summary(cells: list[int]) -> dict[str, float | None]:
-    """Return the mean and the 95th percentile of a duration histogram, in milliseconds. None means unknown.
+    """Return the mean and the 95th percentile of a duration histogram, in milliseconds. An unknown value is None.
 
-    The first cell of the histogram is the sum of all durations, and the others are the counts of its buckets.
+    `cells[0]` is the sum of all durations. The remaining items are the counts of the histogram's buckets.
     """
     runs = sum(cells[1:])
     if not runs:

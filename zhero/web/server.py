@@ -43,7 +43,7 @@ class _HeadTooLarge(Exception):
 
 
 class _DeadlineReader(io.RawIOBase):
-    """A socket reader with one deadline for all reads together, so that a client cannot gain time by sending slowly."""
+    """A socket reader whose reads share one deadline, so that a slow client cannot keep a request open forever."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection

@@ -75,7 +75,8 @@ class Dashboard:
     def link(self, url: str) -> str:
         """Return a link that logs the user in to the dashboard.
 
-        The token in the link is valid only in this process, because printed links often end up in logs.
+        Printed links often end up in logs. The link therefore contains a temporary token that is valid only for this
+        process.
         """
         if not self._guard.uses_token:
             return url
@@ -83,7 +84,7 @@ class Dashboard:
         return f"{url}#token={self._link_tokens[0]}"
 
     def tokens(self) -> list[str]:
-        """Return all valid dashboard tokens. The first is the current token that stays valid across restarts."""
+        """Return all valid dashboard tokens. The first item is the main token, which stays valid across restarts."""
         return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
     async def handle(self, request: Request) -> Response:
@@ -198,7 +199,10 @@ def _status_of(error: ZheroError) -> int:
 
 @cache
 def _files() -> dict[str, Response]:
-    """Load all static files once. No other file is ever read, so a request path cannot escape the folder."""
+    """Load the dashboard's static files into memory, once.
+
+    Requests are served only from this dict, so a malicious path cannot reach any other file.
+    """
     files = {
         f"/{file.relative_to(STATIC).as_posix()}": Response(
             200,

@@ -23,7 +23,9 @@ _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")  # valid in a bearer header, a cooki
 
 
 def configured_token(given: str | None, argument: str, variable: str) -> str | None:
-    """Return the token `given` if it is not None, or else the value of the environment variable, or else None.
+    """Return the token that the user has configured, or None if there is no such token.
+
+    `given` takes precedence. If `given` is None, the token is read from the environment variable named `variable`.
 
     Raises:
         ConfigError: The token is too short or has unsupported characters.

@@ -15,7 +15,10 @@ ITEMS_MAX_COUNT = 200
 
 
 def truncate(value: object, length: int) -> Any:
-    """Convert a value to JSON types, and truncate long strings and containers with a note about their size."""
+    """Convert a value to JSON types, and shorten long strings, lists and dicts.
+
+    A shortened value gets a note about its size.
+    """
     return _truncate(to_json_value(value), length)
 
 
