@@ -13,16 +13,19 @@ from .contract import task_enqueued
 from .results import from_timestamp, update
 
 SIGNAL_TIMEOUT_S = 5.0
-"""How long a job delays its start until the receivers of Django's `task_enqueued` signal have returned.
+"""Maximum time that a job waits, before it starts, for the receivers of Django's `task_enqueued` signal to return.
 
-The wait is limited because a receiver may itself be waiting for the job.
+The time is limited to avoid a deadlock, because a receiver could itself be waiting for the job.
 """
 
 _pending: dict[str, Announcement] = {}
 
 
 class Announcement:
-    """A sender of Django's `task_enqueued` signal for one job. Use it as a context manager around the enqueue call."""
+    """An object that sends Django's `task_enqueued` signal for one job.
+
+    Use the object as a context manager around the enqueue call.
+    """
 
     def __init__(self, sender: type, result: Any, enqueued_at_s: float) -> None:
         self._sender = sender

@@ -7,9 +7,9 @@ from .contract import AppConfig, request_started
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """The Django app, which adds the command `manage.py zhero`.
+    """The Django app configuration, which adds the command `manage.py zhero`.
 
-    It also starts the node at the first request, if the node did not start together with the web server's worker.
+    If the web server's worker process did not start the node at boot, the app starts the node at the first request.
     """
 
     name = "zhero.django"

@@ -46,7 +46,11 @@ T = TypeVar("T")
 RESULT_WAIT_S = 5.0
 """The timeout for fetching the stored result of a finished job."""
 LOOKUP_HEAD_START_S = 0.05
-"""How long `get_result` looks only for an unfinished job, before it also asks for the result of a finished job."""
+"""Time between the two queries that `get_result` can send.
+
+The first query looks for an unfinished job. If it has no answer after this time, a second query asks for the stored
+result of a finished job.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,9 +100,10 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
 
 
 def unknown_task() -> None:
-    """Do nothing. This function is the placeholder for `result.task` if a job was lost when its node died.
+    """A placeholder task that does nothing.
 
-    The cluster does not keep the task name of a lost job.
+    It is used as `result.task` for a job that was lost when its node died. The cluster does not keep the task name of a
+    lost job.
     """
 
 
@@ -164,7 +169,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
     @property
     def process(self) -> Process:
-        """The `Process` that holds this backend's tasks and node. Backends with the same node options share it."""
+        """The `Process` object that holds this backend's tasks and node.
+
+        Backends that have the same node options share one such object.
+        """
         return self._process
 
     def validate_task(self, task: Any) -> None:
@@ -179,7 +187,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def _register(self, task: Any) -> BackendTask:
         if task.func is unknown_task:
             raise InvalidTask(
-                "the job was lost with its node, so its task is unknown: enqueue the task itself, not `result.task`"
+                "`result.task` cannot be enqueued: the job was lost with its node, so the job's task is unknown. "
+                "Import the task and enqueue it directly"
             )
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
         path = task.module_path
@@ -271,9 +280,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def _prepare(
         self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool = False
     ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
-        """Check and copy the arguments of a task, without enqueueing anything yet.
+        """Validate and copy the arguments of a task call, without enqueuing a job yet.
 
-        Return the `TaskResult`, the sender of its `task_enqueued` signal, and a function that enqueues the job.
+        Return three values: the `TaskResult`, an object that sends the `task_enqueued` signal, and a function that
+        enqueues the job.
         """
         backend_task = self._register(task)
         run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
@@ -389,10 +399,12 @@ def _is_task_options(value: Any) -> bool:
 
 
 async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
-    """Look up a job. Return `(view, None)` if it is unfinished or has failed, and `(None, result)` if it succeeded.
+    """Look up a job by its id.
 
-    While members change or journals are recovered, the cluster is slow to confirm that it does not have a job. A stored
-    result is returned without waiting for that confirmation.
+    Return `(view, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
+
+    During a membership change or a journal recovery, the cluster is slow to confirm that a job is in no queue. So if a
+    stored result is found, this function returns that result without waiting for the confirmation.
     """
     view = asyncio.ensure_future(hub.job(job_id))
     lookups: list[asyncio.Future[Any]] = [view]
@@ -432,7 +444,7 @@ async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
     """Return the dict that a finished Django job stored as its result.
 
-    If the job ran on all members (`scope="all"`) and succeeded, return the dict of one member.
+    A successful job with `scope="all"` has one such dict for each member. In that case, return the first dict.
     """
     if isinstance(returned, Outcomes):
         outcomes: Any = returned  # pyright: ignore[reportUnknownVariableType]
@@ -454,7 +466,7 @@ def configured_processes() -> list[Process]:
 
 
 def start_at_request(**_: object) -> None:
-    """Start the node when a request begins, unless it already started together with the web server's worker."""
+    """Start this process's node when an HTTP request begins, unless the node is already running."""
     if not (is_client() or is_test()):
         for process in configured_processes():
             process.hub()

@@ -39,9 +39,10 @@ class Call:
 
     @classmethod
     def from_wrapped(cls, params: Mapping[str, Any]) -> Call:
-        """Create a `Call` from job arguments in the format of zhero 0.2.0, with the keys `args`, `kwargs` and `asked`.
+        """Create a `Call` from job arguments in the format of zhero 0.2.0.
 
-        If the arguments come from a `JobView`, the whole of `args` or `kwargs` may have been redacted.
+        That format is a dict with the keys `args`, `kwargs` and `asked`. If the dict comes from a `JobView`, `args` or
+        `kwargs` can be the placeholder "(hidden)", which is treated as empty.
         """
         args, kwargs = params["args"], params["kwargs"]
         return cls([] if args == HIDDEN else args, {} if kwargs == HIDDEN else kwargs, *params["asked"])

@@ -64,9 +64,9 @@ def _respond(app: Dashboard, request: Any, path: str) -> Any:
 
 
 def _hub() -> Source:
-    """Return the node or client of the default task backend.
+    """Return the node or client of Django's default task backend.
 
-    Return None if that is not a zhero backend. The dashboard then uses the only node in this process.
+    Return None if the default backend is not a zhero backend. The dashboard then uses the only node in this process.
     """
     backend = task_backends["default"]
     hub: Hub | None = backend.process.hub() if isinstance(backend, Backend) else None

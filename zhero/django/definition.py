@@ -29,11 +29,11 @@ from .execution import run_task
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
 NAMED_FORM = "(named)"
-"""A suffix for a task's function name, which keeps jobs away from nodes that run zhero 0.2.0.
+"""A suffix that is added to a task's function name, so that its jobs avoid nodes that run zhero 0.2.0.
 
-Those nodes cannot run jobs whose arguments are stored by name. They do not have a function with this suffix, and the
-primary of a job prefers nodes that have the function for which the job was enqueued. A primary that runs 0.2.0 does so
-too.
+Those nodes cannot run jobs whose arguments are stored by name. Each job records the name of its function. The node that
+assigns the job prefers workers that have a function of that name, even if the assigning node runs 0.2.0. Workers that
+run 0.2.0 have no function with this suffix.
 """
 
 
@@ -89,7 +89,11 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
 
     @cached_property
     def _needs_names(self) -> bool:
-        """Whether arguments must be stored by name, because `sensitive`, `unique` or a limit refers to them."""
+        """Whether jobs of this task must store their arguments by parameter name.
+
+        Names are needed if the task has the option `sensitive` or `unique`, or a separate limit for each argument
+        value.
+        """
         spec = self.spec
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
@@ -112,17 +116,16 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
             params = None
         if params is None and needs_names:
             raise TypeError(
-                f"task {self.name}: a keyword argument has the name of a positional-only or `*args` parameter, so the "
-                "options `unique`, "
-                "`sensitive` and `limits` cannot distinguish the two: rename the parameter"
+                f"task {self.name}: a keyword argument has the same name as a positional-only or `*args` parameter. "
+                "The options `unique`, `sensitive` and `limits` need distinct names, so rename the parameter"
             )
         return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
 
 
 def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> inspect.Signature:
-    """Return a signature with the given parameters, in which every parameter is keyword-only.
+    """Return a function signature that has the given parameters as keyword-only parameters.
 
-    As a result, `api` and `params` are ordinary parameter names, as in Django, without their special meaning in zhero.
+    zhero then treats parameters named `api` or `params` as ordinary parameters, as Django does.
     """
     named = [
         Parameter(
@@ -137,9 +140,10 @@ def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> ins
 
 
 def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
-    """Return the annotation without any type to which zhero would convert values, but with its `Limit` objects.
+    """Return a type annotation that does not make zhero convert the argument.
 
-    Django tasks receive plain JSON data, so their arguments must not be converted.
+    Django tasks receive plain JSON data, so their arguments must not be converted. If `annotation` would cause a
+    conversion, its type is removed. `Limit` objects in `Annotated[...]` are kept.
     """
     try:
         hint = scope.evaluate(annotation)
@@ -173,10 +177,10 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
 
 
 def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
-    """Return whether an option such as `sensitive` is written for zhero 0.2.0, where it could name only `args` or
-    `kwargs`.
+    """Return whether an option uses the syntax of zhero 0.2.0, such as `sensitive=["kwargs"]`.
 
-    That is the case if the option has only those names, and the task has no parameter with one of them.
+    In that version, an option could name only `args` or `kwargs`. The result is True if the option contains only these
+    names, and the task has no parameter called `args` or `kwargs`.
     """
     names: Any = [option] if isinstance(option, str) else option
     if not isinstance(option, str | list | tuple | set | frozenset):

@@ -18,9 +18,9 @@ TARGET = "duplicate_of"
 
 @task(name=REDIRECT, announce=False, result_ttl=REDIRECT_TTL_S)
 async def redirect(duplicate_of: str) -> dict[str, str]:
-    """Return the id of the original job.
+    """Return the id of the existing job that a duplicate job was merged into.
 
-    A job of this task takes the id of a duplicate, so that lookups find the original.
+    This task is enqueued under the id of the duplicate. A lookup of that id then leads to the existing job.
     """
     return {TARGET: duplicate_of}
 

@@ -101,7 +101,7 @@ class Process:
         self._configured.update(paths)
 
     def discover(self) -> None:
-        """Import the `tasks` module of each application, and the modules of the tasks that the settings name."""
+        """Import the `tasks` module of each Django app. Also import the module of each task listed in the settings."""
         autodiscover_modules("tasks")
         for path in sorted(self._configured - self._tasks.keys()):
             module = path.rpartition(".")[0] or path

@@ -28,7 +28,10 @@ _NOT_STORED = "\0zhero: the return value was not stored"
 
 
 class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """A `TaskResult` that raises an error, instead of returning None, if the return value could not be stored."""
+    """A `TaskResult` that detects when the task's return value could not be stored.
+
+    Reading such a return value raises an error instead of returning None.
+    """
 
     __slots__ = ()
 
@@ -51,7 +54,8 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
     def _copy(self, current: Any) -> None:
         """Update this result from a newer `TaskResult` of the same job.
 
-        The arguments are copied too, because a `unique` job may have the arguments of another call.
+        The arguments are copied too. If the task is `unique`, an earlier call with different arguments could have
+        created the job.
         """
         unchanged = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
@@ -180,7 +184,7 @@ def class_path(kind: type[BaseException]) -> str:
 
 
 def errors_of(job: JobView) -> list[Any]:
-    """Return the error of the latest failed attempt, which is the only one that the cluster keeps."""
+    """Return a list with the error of the job's latest failed attempt. The cluster does not keep earlier errors."""
     if job.error is None:
         lost = TaskError(exception_class_path=class_path(zhero_errors.JobLost), traceback=f"job {job.status}")
         return [lost] if job.state == "dead" else []
@@ -192,14 +196,17 @@ def errors_of(job: JobView) -> list[Any]:
 
 
 def note_class(error: BaseException) -> None:
-    """Add a note with the import path of the exception's class, unless the stored traceback already shows that path."""
+    """Add a note to the exception that contains the import path of the exception's class.
+
+    Do nothing if the traceback that is stored with the job already shows that path.
+    """
     stored, path = failure_from_exception(error), class_path(type(error))
     if _path_in(stored.traceback, stored.kind) != path:
         error.add_note(f"{CLASS_NOTE}{path}")
 
 
 def _path_in(traceback: str, kind: str) -> str:
-    """Find an importable path for the exception class named `kind`."""
+    """Return the dotted import path of the exception class named `kind`, taken from the traceback if possible."""
     dotted = rf"((?:[\w<>]+\.)+{re.escape(kind)})"
     for pattern in (rf"{CLASS_NOTE}{dotted}$", rf"^{dotted}(?::|$)"):
         if paths := re.findall(pattern, traceback, re.MULTILINE):

@@ -18,10 +18,14 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
     help = "Run tasks until SIGTERM or Ctrl-C; running tasks finish first."
 
     def add_arguments(self, parser: Any) -> None:
-        parser.add_argument("--backend", default="default", help="alias of the backend in TASKS; default: default")
+        parser.add_argument(
+            "--backend",
+            default="default",
+            help="name of the backend in the TASKS setting; if omitted, `default` is used",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the node of this process. Its tasks enqueue through the same node.
+        """Run this process's node until it stops. Tasks that enqueue further jobs use the same node.
 
         Raises:
             CommandError: The backend is not a zhero backend, or jobs were lost.
