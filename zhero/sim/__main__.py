@@ -55,12 +55,12 @@ def main(arguments: list[str] | None = None) -> int:
         "--disks",
         choices=("some", "all", "none"),
         default="some",
-        help="which simulations give their nodes disks (default: some)",
+        help="simulate disks in some, all or none of the simulations (default: some)",
     )
     helps: dict[Feature, str] = {
         "cron": "add tasks with cron schedules",
         "limits": "add tasks with concurrency limits and rate limits",
-        "flows": "let callers also enqueue workflows",
+        "flows": "make the simulated callers enqueue workflows too",
     }
     for feature, text in helps.items():
         parser.add_argument(f"--{feature}", action="append_const", dest="more", const=feature, help=text)
@@ -115,7 +115,10 @@ def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple
 
 
 def run_failed(processes: int) -> int:
-    """Run every seed in `FAILED_SEEDS` and return the exit code. The seeds need not cover all required situations."""
+    """Run every seed in `FAILED_SEEDS` and return the exit code.
+
+    Unlike `run`, this function does not fail if a situation that `coverage` lists has never occurred.
+    """
     summary = summarize(
         chain.from_iterable(run_seeds(seeds, processes, disks) for disks, seeds in FAILED_SEEDS.items())
     )

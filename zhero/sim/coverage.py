@@ -124,7 +124,7 @@ COMMON_SITUATIONS = (
     "not accepted",
     "job lost with all its replicas",
 )
-"""Situations that must occur at least once when `COVERAGE_MIN_SEEDS` or more seeds are simulated together."""
+"""Situations that must occur at least once in a run of `COVERAGE_MIN_SEEDS` or more simulations."""
 
 RARE_SITUATIONS = (
     "pause of minutes",
@@ -140,7 +140,7 @@ RARE_SITUATIONS = (
     "exempt: P2: a job started again after it finished",
     "exempt: P2: a job started while it was running",
 )
-"""Situations that must occur at least once when `RARE_COVERAGE_MIN_SEEDS` or more seeds are simulated together."""
+"""Situations that must occur at least once in a run of `RARE_COVERAGE_MIN_SEEDS` or more simulations."""
 
 DISK_SITUATIONS = (
     "blackout",
@@ -164,4 +164,4 @@ DISK_SITUATIONS = (
     "due time kept over a blackout",
     "completion stored before a blackout",
 )
-"""Situations that must occur at least once in any `COVERAGE_MIN_SEEDS` or more simulations that have disks."""
+"""Situations that must occur at least once if `COVERAGE_MIN_SEEDS` or more of the simulations have disks."""

@@ -22,12 +22,12 @@ from .trace import InvariantViolation
 from .workload import Feature
 
 COVERAGE_MIN_SEEDS = 60
-"""The minimum number of seeds that are required to cover all `COMMON_SITUATIONS` between them.
+"""A run of at least this many seeds fails unless each of the `COMMON_SITUATIONS` occurs in some simulation.
 
 If this many of the seeds have disks, they must also cover all `DISK_SITUATIONS`.
 """
 RARE_COVERAGE_MIN_SEEDS = 400
-"""The minimum number of seeds that are required to cover all `RARE_SITUATIONS` between them."""
+"""A run of at least this many seeds fails unless each of the `RARE_SITUATIONS` occurs in some simulation."""
 
 
 @dataclass(slots=True)

@@ -37,7 +37,7 @@ FAULTS: dict[str, tuple[int, int]] = {
     "false hint": (2_000, 8_000),
     "twin": (15_000, 40_000),
 }
-"""For each kind of fault, the range from which the mean interval between injections is drawn, in virtual ms.
+"""The lower and upper bound of the mean time between two faults of each kind, in simulated milliseconds.
 
 A "split" is a network partition, and a "bridge" is a partition in which one node reaches both sides. A "swizzle"
 isolates several nodes one after another. A "loss" breaks connections, and a "false hint" reports a broken connection
@@ -45,7 +45,7 @@ that is intact. A "twin" is a second process with an existing node id.
 """
 
 FIREWALL = (3_000, 12_000)
-"""The range for the mean time between two faults in which a firewall briefly refuses connections.
+"""The lower and upper bound of the mean time between two faults in which a firewall briefly refuses connections.
 
 A real firewall does this when its rules are reloaded. One in `_FIREWALL_EVERY` seeds has this fault. The choice uses a
 separate random generator, so it does not change the simulations of other seeds.
@@ -147,7 +147,7 @@ def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
 
 
 _OPTIONAL_EVERY = 4
-"""One in this many simulations with disks uses optional journals, which a node may run without if its disk fails."""
+"""One in this many simulations with disks makes journals optional: a node keeps running if its disk fails."""
 OUTAGES: dict[str, tuple[int, int]] = {
     "blackout": (4_000, 15_000),
     "power cut": (6_000, 20_000),
@@ -157,7 +157,7 @@ OUTAGES: dict[str, tuple[int, int]] = {
     "failing sync": (8_000, 25_000),
     "damage": (8_000, 25_000),
 }
-"""For each kind of disk fault or outage, the range for the mean time between two injections, in simulated ms."""
+"""The lower and upper bound of the mean time between two disk faults or outages of each kind, in simulated ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,10 @@ class DiskScenario:
     wait_ms: int = 0
 
     def draw_optional_journals(self, seed: int) -> DiskScenario:
-        """Return a copy of this scenario that uses optional journals if the seed selects them, or else `self`."""
+        """Decide at random, from `seed`, whether nodes keep running when their journals fail.
+
+        If so, return a copy of this scenario in which journals are optional. Otherwise return `self`.
+        """
         rng = Random(f"journals by default of {seed}")
         if rng.randrange(_OPTIONAL_EVERY):
             return self

@@ -50,13 +50,13 @@ JOBS_MIN_COUNT = 120
 """The number of jobs that a simulation must create before its callers stop sending requests."""
 LOAD_MAX_US = 90_000_000
 CLUSTER_LOAD_US = (8_000_000, 20_000_000, 2_000_000)
-"""How long callers send requests to a cluster: the minimum, the maximum, and the reduction for each node.
+"""How long callers send requests to a cluster: the minimum time, the maximum time, and the time subtracted per node.
 
 A larger cluster does more work per second, so it needs less time.
 """
 HEALTHY_PERIOD_US = 25_000_000
 RESTART_PERIOD_US = 12_000_000
-"""The time that the nodes get to restart after all of them are killed near the end of a simulation.
+"""The time that the nodes are given to restart after the simulation has killed all of them near its end.
 
 `HEALTHY_PERIOD_US` is the time without faults before they are killed.
 """
@@ -365,7 +365,10 @@ class Simulation:
             self.start_at(address)
 
     def _run_discovery(self) -> None:
-        """Simulate discovery: give most nodes the endpoints of all live nodes, and sometimes a stale endpoint."""
+        """Simulate node discovery by giving most nodes the endpoints of all live nodes.
+
+        The list sometimes includes an endpoint that is out of date.
+        """
         live_endpoints = [address.endpoint for address in self.addresses if address.live_node is not None]
         for address in self.addresses:
             if address.live_node is not None and self.rng.random() < 0.8:
@@ -404,7 +407,7 @@ class Simulation:
             self.start_at(address)
 
     def _run_final_blackout(self) -> None:
-        """Heal all faults, let the cluster run for a while, and then kill all processes under load."""
+        """End all faults and let the cluster run for a while. Then kill all processes while callers send requests."""
         self.faults.stop()
         self.outages.stop()
         self.outages.heal()
@@ -475,7 +478,10 @@ class Simulation:
             address.live_node.define(specs)
 
     def _resize_executor(self) -> None:
-        """Give one executor an extra worker slot, as when a job awaits another job, or remove its slots for a while."""
+        """Change the number of worker slots of one random executor.
+
+        The executor gets its normal number, one extra slot (as when a job awaits another job), or no slots for a while.
+        """
         address = self._pick_live_address()
         if address is None or address.live_node is None or not address.workers:
             return

@@ -135,7 +135,7 @@ class TraceStep:
         }
 
     def classify(self) -> None:
-        """Set `is_about_jobs`, which selects the checkers to run.
+        """Set the attribute `is_about_jobs`, which determines which checkers inspect this simulation step.
 
         Call this after the engine has returned its effects.
         """
@@ -266,10 +266,13 @@ class InvariantViolation(Exception):
         self.trace: list[str] = []
 
     def attach_trace(self, steps: Sequence[TraceStep]) -> None:
-        """Attach the part of the trace that explains this violation.
+        """Attach the trace lines that explain this violation.
 
-        This part consists of the lines that mention one of `subjects`, the first line of each step that has such lines,
-        and the last step.
+        These lines are attached:
+
+        - Each line that mentions one of `subjects`, such as the id of the affected job.
+        - The first line of each simulation step that has such a line.
+        - The lines of the last simulation step.
         """
         for step in steps:
             line_pairs = list(zip(step.format_lines(), step.format_lines(sys.maxsize), strict=True))
@@ -288,7 +291,7 @@ class InvariantViolation(Exception):
         return any(subject in text_line for subject in self.subjects)
 
     def _excerpt(self, short: str, full: str) -> str:
-        """Return a trace line's short form if it mentions one of `subjects`, or else an excerpt of the full form."""
+        """Shorten a trace line, but keep the part that mentions one of `subjects`, such as the affected job's id."""
         if self._mentions(short[:_LINE_MAX_CHARS]):
             return short[:_LINE_MAX_CHARS]
         at = min(found for subject in self.subjects if (found := full.find(subject)) >= 0)

@@ -183,7 +183,10 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
 _SMALL_CHUNKS_EVERY = 4
-"""One in this many seeds transfers shards in tiny parts, so that even a shard of two jobs needs several messages."""
+"""One in this many simulations transfers shards in tiny parts.
+
+Even a shard with only two jobs then needs several messages.
+"""
 _SMALL_CHUNKS_REMAINDER = 1
 
 
@@ -249,7 +252,10 @@ class SimOptions:
 
 
 _FLOODS_MAX_COUNT = 6
-"""The maximum number of very large batches per simulation. Each costs as much as the rest of the simulation."""
+"""The maximum number of very large batches of jobs that one simulation enqueues.
+
+One such batch takes as long to simulate as everything else in the simulation.
+"""
 
 
 class Workload:
@@ -342,7 +348,7 @@ class Workload:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
     def draw_enqueue(self, ids: IdSource) -> Call:
-        """Return a random ordinary enqueue call, to be sent to a node that is shutting down."""
+        """Return a random ordinary enqueue call. It is used to test a node that is shutting down."""
         return self._enqueue_single(ids)
 
     def draw_reloaded_specs(self) -> list[TaskSpec]:
@@ -434,7 +440,7 @@ class Workload:
         return call
 
     def _enqueue_workflow(self, ids: IdSource) -> Call:
-        """Return a call that enqueues a random workflow. Some of its steps run even if a step that they need fails."""
+        """Return a call that enqueues a random workflow. Some of its steps run even if their dependencies fail."""
         rng, steps = self._rng, list[NewStep]()
         tasks = [sim_task.spec.name for sim_task in self._enqueued_tasks if sim_task.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
@@ -446,7 +452,7 @@ class Workload:
     def _pause(self, ids: IdSource) -> Call:
         """Return a random call that pauses or resumes a task.
 
-        A task is paused only briefly, as all jobs must finish.
+        The pause is always short, because all jobs must finish before the simulation ends.
         """
         rng = self._rng
         where = rng.choice((NO_PARAMS, encode({"text": "xxx"}, "params")))

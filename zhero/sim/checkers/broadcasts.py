@@ -48,7 +48,7 @@ class BroadcastChecker:
             child = self._histories.jobs.get(child_job_id(history.job, member.incarnation.node))
             if child is None or not child.runs:
                 raise InvariantViolation(
-                    f"P5: {member.address} did not run its child job of the broadcast", history.job
+                    f"P5: {member.address} did not run a broadcast that it was required to run", history.job
                 )
         self._coverage["broadcast"] += 1
         self._coverage["broadcast to several members"] += len(members) > 1
@@ -82,9 +82,10 @@ class BroadcastChecker:
         return child is not None and bool(child.runs)
 
     def _required_members(self, primary: SimNode, history: JobHistory, since_us: int) -> list[SimNode]:
-        """Return the members that must have run this broadcast.
+        """Return the members that were required to run this broadcast.
 
-        These members have been known to the broadcast's primaries, and able to run the task, ever since `since_us`.
+        A member was required to run it if, ever since `since_us`, the member was able to run the task and the primaries
+        of the broadcast knew the member.
         """
         primaries = [primary] if history.acceptor is None else [primary, history.acceptor]
         return [
@@ -105,6 +106,9 @@ class BroadcastChecker:
         ]
 
     def _ran_older_child(self, job: JobId, member: SimNode) -> bool:
-        """Return whether the member ran an earlier broadcast with the same id, whose job may still be unfinished."""
+        """Return whether the member ran an earlier broadcast that had the same id.
+
+        The member's job for that earlier broadcast may still be unfinished, because it was retried as a dead letter.
+        """
         child = self._histories.jobs.get(child_job_id(job, member.incarnation.node))
         return child is not None and len(child.runs) > 1 and child.revived_us > 0

@@ -142,7 +142,7 @@ class ClusterChecker:
         self.histories.on_written(node, persists, self._now_us())
 
     def on_blackout(self, live_nodes: list[SimNode]) -> bool:
-        """Record that all processes are about to be killed at once. Return whether this is the only active fault."""
+        """Record that all processes are about to be killed at once. Return True if no other fault is active."""
         is_clean = self.fault_history.record_blackout(self._now_us())
         if is_clean:
             self.occurrence_checker.on_blackout(live_nodes, self._now_us())
@@ -156,9 +156,10 @@ class ClusterChecker:
         self.fault_history.on_exit(node, self._now_us())
 
     def _count_moves(self, node: SimNode, step: TraceStep) -> None:
-        """Count, for the coverage report, shard handoffs and the takeovers that import a shard in several parts.
+        """Update the coverage counters when a node hands off a shard, or takes over a shard in several parts.
 
-        A handoff happens when a node leaves, or when a node returns and finds that it is no longer the primary.
+        A node hands off a shard when it shuts down. It also does so when it returns to the cluster and finds that
+        another node has become the primary.
         """
         for effect in step.effects:
             if isinstance(effect, Send) and any(isinstance(message, HandoffChunk) for message in effect.frame.reliable):

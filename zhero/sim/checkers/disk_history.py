@@ -1,14 +1,14 @@
-"""Records which disks lost which data, to decide what must survive a restart of the whole cluster.
+"""Records the data that each disk has lost, so that checkers know which jobs must survive a restart.
 
-If every node has a journal, the death of a node does not justify losing jobs, because they are still on its disk. Only
-data that is gone from the disks may be lost.
+If every node has a journal, a dead node's jobs are still on its disk. A job is then allowed to be lost only if a disk
+has lost data.
 
-A disk suffers a *total loss* if it is damaged or if no process ever starts from it again. A disk loses only its *tail*,
-the most recent writes, if the power fails before a sync or if a sync fails. The tail holds the jobs that were accepted,
-or moved to the node, during the lost period.
+A disk loses all its data if it is damaged, or if no process ever starts from that disk again. A disk loses only its
+most recent writes if the power fails before a sync, or if a sync fails. Those writes hold the jobs that the node
+accepted, or received from other nodes, during that time.
 
 A *blackout* kills all processes at the same time. A blackout is *clean* if no other fault was active: no disk lost
-data, and all jobs were fully replicated. After a clean blackout the cluster must continue as if nothing had happened.
+data, and all jobs were fully replicated. After a clean blackout, the cluster must continue as if nothing had happened.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from .job_history import JobHistory
 
 @dataclass(slots=True)
 class DiskLoss:
-    """A record that a disk lost the data written since the simulation time `since_us`.
+    """A record that a disk lost all data that was written after the simulation time `since_us`.
 
-    0 means that it lost all data.
+    If `since_us` is 0, the disk lost all its data.
     """
 
     address: str

@@ -1,12 +1,13 @@
-"""Records the faults of a simulation, and decides whether they justify a repeated run, a wrong reply or a lost job.
+"""Records the faults of a simulation, and decides whether a fault explains a repeated run, wrong reply or lost job.
 
-Only real faults justify such an outcome: a process was killed, stalled or declared dead, or a network route was cut.
-Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops justify nothing. There is
-one special case: a node that restarts while the event loops of all other nodes are blocked may work alone.
+Only these faults explain such an outcome: a process was killed, stalled or declared dead, or network traffic was
+blocked. Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops explain nothing.
+There is one exception: if a node restarts while the event loops of all other nodes are blocked, it is allowed to work
+alone.
 
-Losing a job requires more than one fault. A death is *repaired* once the dead node's jobs have all their replicas
-again. If each fault is repaired before the next one, no job may be lost. For each death, this module therefore records
-how many deaths were unrepaired and whether any other fault was active.
+One fault is never enough to lose a job. The death of a node is *repaired* once that node's jobs have all their replicas
+again. If each fault is repaired before the next one, the cluster must not lose a job. For each death, this module
+therefore records how many deaths were still unrepaired, and whether any other fault was active.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from ..trace import TraceStep
 from .disk_history import DiskHistory
 
 REPAIR_US = 8_000_000
-"""The time that the cluster gets to replicate all jobs again, after it detects a death or another fault ends."""
+"""The time that the cluster is given to restore all replicas after a fault.
+
+The time starts when the cluster detects that a node has died, or when another kind of fault ends.
+"""
 _DISCOVERY_MAX_US = 3_000_000  # the maximum time that a starting node needs to find its peers
 _LONG_AGO_US = -(1 << 60)
 _NEVER_US = 1 << 60
@@ -104,7 +108,7 @@ class FaultHistory:
                 periods.append((periods.pop()[0] if event.is_over else step.at_us, step.at_us))
 
     def on_exit(self, node: SimNode, at_us: int) -> None:
-        """Record the exit of a process, and the other faults that were active at that time."""
+        """Record that a process has exited, and which other faults were active at that time."""
         if node.observed.journal_late_since_us:
             self.disk_history.record_loss(node.address, at_us, node.observed.journal_late_since_us)
         if self._owners_count > 1:
@@ -143,7 +147,7 @@ class FaultHistory:
         )
 
     def record_blackout(self, at_us: int) -> bool:
-        """Record that all processes are about to be killed at once. Return whether this is the only active fault."""
+        """Record that all processes are about to be killed at once. Return True if no other fault is active."""
         since_us = at_us - REPAIR_US
         live_nodes = [node for node in self.processes if not node.has_exited]
         clean = (
@@ -166,7 +170,10 @@ class FaultHistory:
         return clean
 
     def only_clean_blackouts(self, since_us: int) -> bool:
-        """Return whether every fault since `since_us` was a simultaneous kill of all nodes of a healthy cluster."""
+        """Return whether the only faults since `since_us` were clean blackouts.
+
+        In a *clean blackout*, all nodes of a healthy cluster are killed at the same time.
+        """
         disk_history = self.disk_history
         if not disk_history.all_have_journals or disk_history.lost_since(since_us) or self.two_owners_at_us >= since_us:
             return False
@@ -193,7 +200,7 @@ class FaultHistory:
 
     @property
     def two_owners_at_us(self) -> int:
-        """The last time at which several nodes owned the delayed queue, or the current time if they still do."""
+        """The last time that the delayed queue had more than one owner. This is the current time if it still has."""
         return self._routes.now_us() if self.owners_count() > 1 else self._two_owners_at_us
 
     def owners_count(self) -> int:
@@ -201,10 +208,11 @@ class FaultHistory:
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
     def knows_primary(self, node: SimNode, job: JobId, since_us: int) -> bool:
-        """Return whether the node has known every primary of this job as a member since `since_us`.
+        """Return whether `node` has known, ever since `since_us`, each member that is a primary of the job.
 
-        This matters because a node sends a query only to the peers that it knew when the call arrived. The result is
-        also False if a primary shut down, with the job in its journal, before any of the live nodes had met it.
+        A node sends a query only to the peers that it knew when the call arrived, so it cannot find a job on any other
+        peer. The result is also False if a primary shut down with the job in its journal, and no live node had ever met
+        that primary.
         """
         known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
         primaries = [process for process in self.processes if process.engine.shards.find_job(job) is not None]
@@ -222,7 +230,7 @@ class FaultHistory:
         )
 
     def met_at_us(self, node: SimNode, other: SimNode) -> int:
-        """Return the last time that `node` saw `other` join the cluster, or the far future if it never did."""
+        """Return the last time that `node` saw `other` join the cluster, or `_NEVER_US` if that never happened."""
         return self._met_at_us.get((node, other.incarnation.node, other.incarnation.boot), _NEVER_US)
 
     # --- exemptions ---------------------------------------------------------------------------------------------------
@@ -264,7 +272,7 @@ class FaultHistory:
         return bool(others) and not any(process.loop.ran_between(from_us, until_us) for process in others)
 
     def _exited_before_declared_dead(self, node: SimNode) -> bool:
-        """Return whether the process had already exited when it was declared dead."""
+        """Return whether the process had already exited when its peers declared it dead."""
         return node.has_exited and node.exited_at_us <= self._declared_dead_at_us[node.incarnation.node]
 
     def find_any_fault(self, since_us: int) -> str:
@@ -291,9 +299,10 @@ class FaultHistory:
         return bool(self._deaths) or any(process.observed.has_left for process in self.processes)
 
     def only_repaired_deaths(self, node: SimNode, since_us: int) -> bool:
-        """Return whether the only faults since `since_us` are deaths of other nodes that the cluster must survive.
+        """Return whether the only faults since `since_us` were deaths of other nodes, one at a time.
 
-        The cluster must survive a death if all jobs were fully replicated again after the previous death.
+        "One at a time" means that all replicas were restored after each death and before the next death. The cluster
+        must not lose a job in that case.
         """
         live_nodes = [process for process in self.processes if not process.has_exited]
         return (
@@ -315,7 +324,7 @@ class FaultHistory:
         )
 
     def may_be_lost(self, backups: int, since_us: int) -> bool:
-        """Return whether a job accepted at `since_us` with this many backups may legitimately be lost."""
+        """Return whether the faults since `since_us` were severe enough to lose a job that has `backups` backups."""
         return any(
             death.at_us >= since_us
             and (

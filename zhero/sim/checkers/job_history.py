@@ -1,8 +1,8 @@
-"""Records the externally visible history of every job: calls, replies, runs and completions.
+"""Records everything that can be observed about each job from outside: calls, replies, runs and completions.
 
-The history does not depend on how a job moves between nodes. It begins with the enqueue call or, for an occurrence of a
-periodic task or a child job of a broadcast, with the first run. This module only records; the checkers decide whether a
-history is valid.
+A job's history does not show how the job moves between nodes. The history begins with the enqueue call. If a schedule
+or a broadcast created the job, the history begins with the first run. This module only records; the checkers decide
+whether a history is valid.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from ..processes.node import SimNode
 from ..trace import TraceStep
 
 PendingCallKey = tuple[SimNode, Caller]
-"""The identity of a call that awaits its reply: the node that received the call, and the caller."""
+"""The key of a call that has no reply yet. It consists of the node that received the call and the caller."""
 
 
 @dataclass(slots=True)
@@ -146,9 +146,10 @@ class JobHistory:
         return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
 
     def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
-        """Return whether retries of the job as a dead letter account for these job starts or completions.
+        """Return whether the job started or finished repeatedly only because it was retried as a dead letter.
 
-        Each timestamp after the first such retry needs a retry of its own.
+        `timestamps_us` holds the times at which the job started, or the times at which it finished. Each retry explains
+        one of the timestamps that follow the first retry.
         """
         if not self.revivals_us:
             return False
@@ -156,7 +157,7 @@ class JobHistory:
 
     @property
     def stored_since_us(self) -> int:
-        """The earliest time at which a node may have stored the accepted job, or 0 if it was never accepted."""
+        """The earliest possible time at which a node stored this job, or 0 if no node has accepted the job."""
         return (
             min(self.accepted_us, *(enqueue.at_us for enqueue in self.enqueues)) if self.enqueues else self.accepted_us
         )
@@ -196,7 +197,7 @@ class JobHistories:
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
     def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
-        """Record the calls, log entries, events and replies of one step of a node.
+        """Record the calls, log entries, events and replies that a node handled in one simulation step.
 
         Returns:
             The caller, call, call time and reply of each call that was answered in the step.
@@ -309,7 +310,7 @@ class JobHistories:
     # --- runs -----------------------------------------------------------------------------------------------------
 
     def get_or_create(self, run: Run, node: SimNode) -> JobHistory | None:
-        """Return the history of the job that is starting, or None if no enqueue call or schedule created that job."""
+        """Return the history of a job that is starting. Return None if no enqueue call or schedule created it."""
         history = self.jobs.get(run.job)
         if history is not None:
             return history
@@ -329,9 +330,10 @@ class JobHistories:
         return history
 
     def _find_broadcast(self, run: Run, node: SimNode) -> JobId | None:
-        """Return the id of the broadcast that created this job, or None if no broadcast did.
+        """Return the id of the broadcast that created this job, or None if the job is not part of a broadcast.
 
-        A job that was retried as a dead letter may run on a different member than the one it was created for.
+        A broadcast creates one job for each member. If such a job is retried as a dead letter, a different member might
+        run it.
         """
         task, number = run.header.task, run.number
         broadcasts = [history.job for history in reversed(self.broadcasts.get(task, []))]
@@ -368,7 +370,7 @@ class JobHistories:
         return self._backups if requested is None else requested
 
     def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
-        """Record which job completions a node has just written to its journal, for the shards that it is primary of."""
+        """Record the time at which a job's primary has written to its journal that the job has finished."""
         assert node.disk is not None
         for persist in persists:
             for step in persist.ops:
@@ -380,7 +382,7 @@ class JobHistories:
                             self.jobs[job].recorded_us = at_us
 
     def enqueued_jobs(self) -> Iterator[JobHistory]:
-        """Return the jobs that callers enqueued, and not the jobs that schedules and broadcasts created."""
+        """Return the jobs that callers enqueued. Jobs that schedules and broadcasts created are left out."""
         return (history for history in self.jobs.values() if history.enqueues)
 
 

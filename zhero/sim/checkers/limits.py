@@ -1,12 +1,16 @@
-"""Checks concurrency limits, strict ordering and rate limits (P3).
+"""Checks concurrency limits, strict FIFO ordering and rate limits (P3).
 
-Concurrency is measured by what executors actually run. Two faults justify exceeding a concurrency limit. A node that
-was declared dead or cut off keeps running its jobs until it notices. And each side of a network partition applies the
-limit separately. A death alone justifies nothing: the dead node's jobs have stopped, and the next owner of the delayed
-queue knows what the other nodes run.
+Concurrency is measured by the jobs that executors actually run. A concurrency limit is allowed to be exceeded in two
+cases:
 
-Rate limits are checked when the owner of the delayed queue assigns a job. The time of the actual start is too
-imprecise, because the job must first be sent to its worker and may wait there.
+- A node was declared dead or was cut off. That node keeps running its jobs until it notices.
+- The network is partitioned. Each group of nodes then applies the limit separately.
+
+The death of a node is not such a case. The dead node's jobs have stopped, and the next owner of the delayed queue knows
+which jobs the other nodes run.
+
+Rate limits are checked when the owner of the delayed queue assigns a job to a worker. The time of the actual start is
+too imprecise, because the job must first be sent to its worker and might wait there.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from .job_history import JobHistories, runs_again
 from .runs import fault_window_us
 
 _SLACK = 1.1
-"""The tolerance factor for rate limits, which allows for clock drift and network delay."""
+"""The factor by which a measured rate is allowed to exceed its limit, because of clock drift and network delay."""
 
 
 @dataclass(slots=True)
@@ -50,9 +54,10 @@ class _LimitUsage:
 
 
 def _holds_permit(job: JobId, node: SimNode) -> bool:
-    """Return whether a job that runs on this node counts against its concurrency limits.
+    """Return whether a job that runs on this node counts against the concurrency limits of its task.
 
-    It does not count if the node has exited, or has left the cluster and cannot interrupt the job's thread.
+    The job does not count if the node has exited. The job also does not count if the node has left the cluster but
+    cannot interrupt the job's thread.
     """
     return not (node.has_exited or (node.observed.has_left and node.executor.cannot_interrupt(job)))
 
@@ -83,7 +88,7 @@ class LimitChecker:
         return found
 
     def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
-        """Check that a starting job stays within its concurrency limits, and keeps the order that they require.
+        """Check that a job that is starting exceeds no concurrency limit and respects strict FIFO order.
 
         Raises:
             InvariantViolation: The job exceeds a concurrency limit or breaks strict ordering.
@@ -96,7 +101,7 @@ class LimitChecker:
             limit = usage.limit
             if limit.running and len(usage.runs) > limit.running:
                 self._require_exemption(
-                    usage, f"{len(usage.runs)} jobs run concurrently under limit {limit.name}", run.job
+                    usage, f"the limit {limit.name} is exceeded: {len(usage.runs)} jobs are running at once", run.job
                 )
             waiting = (
                 [job for job in usage.awaiting_retry if not self._histories.jobs[job].is_finished]
@@ -105,7 +110,10 @@ class LimitChecker:
             )
             if waiting:
                 self._require_exemption(
-                    usage, f"a job broke the order of limit {limit.name}: an earlier job awaits a retry", run.job
+                    usage,
+                    f"a job started while an earlier job was waiting for a retry, but the limit {limit.name} requires "
+                    "FIFO order",
+                    run.job,
                 )
             self._coverage["limit: all permits taken"] += len(usage.runs) == limit.running
 
@@ -173,9 +181,10 @@ class LimitChecker:
                     )
 
     def _are_starts_known(self, since_us: int) -> bool:
-        """Return whether the owner of the delayed queue can know of every job that has started since `since_us`.
+        """Return whether the owner of the delayed queue can know about every job that started since `since_us`.
 
-        In seed 92530013 it could not, because a power cut destroyed the latest writes of the only journal.
+        The owner cannot know if there was a second owner, or if a disk lost data. For example, in seed 92530013 a power
+        cut destroyed the latest writes of the only journal.
         """
         return self._fault_history.two_owners_at_us < since_us and not self._fault_history.disk_history.lost_since(
             since_us

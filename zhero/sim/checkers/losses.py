@@ -65,7 +65,7 @@ class LossChecker:
             raise InvariantViolation("P6: a job never finished although a live node can run it", job)
 
     def may_be_lost(self, history: JobHistory) -> bool:
-        """Return whether every node or disk that stored the job may be gone."""
+        """Return whether the job may have been lost, because every node or disk that stored it may be gone."""
         backups = self._histories.backups(history)
         disk_history = self._fault_history.disk_history
         if not disk_history.all_have_journals:
@@ -95,7 +95,7 @@ class LossChecker:
                 yield history
 
     def _leftover_jobs(self, live_nodes: list[SimNode]) -> Iterator[JobId]:
-        """Yield the unfinished jobs that some node could run. Jobs of periodic tasks are excluded."""
+        """Yield the unfinished jobs that at least one node is able to run, except for the jobs of periodic tasks."""
         for node in live_nodes:
             for log in node.engine.shards:
                 for job in list(log.shard.live()):
@@ -108,13 +108,13 @@ class LossChecker:
         return next((node for node in live_nodes if node.engine.shards.find_job(job) is not None), None)
 
     def _awaits_takeover(self, live_nodes: list[SimNode], job: JobId) -> bool:
-        """Return whether the job is in a replica whose primary has exited, so that a takeover will follow."""
+        """Return whether the job's primary has exited, and a backup has a replica of the job and will take it over."""
         primaries = {node.incarnation for node in live_nodes}
         replicas = [(shard_id.primary, replica) for node in live_nodes for shard_id, replica in node.engine.replicas]
         return any(primary not in primaries and job in replica.shard for primary, replica in replicas)
 
     def is_stuck(self, live_nodes: list[SimNode], job: JobId) -> bool:
-        """Return whether the job still waits on its primary although no remaining node can run it."""
+        """Return whether the job is still queued on its primary although no live node is able to run the job."""
         primary = self._find_primary(live_nodes, job)
         log = None if primary is None else primary.engine.shards.find_job(job)
         if primary is None or log is None or log.shard.state(job) is JobState.DEAD:
@@ -122,9 +122,10 @@ class LossChecker:
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
-        """Return whether the job is still a dead letter because a fault has undone a request to retry it.
+        """Return whether the job is still a dead letter because a fault has undone a request to retry the job.
 
-        This can happen if a former primary handled the request, or if the primary died before replicating the retry.
+        This can happen if the node that handled the request was no longer the primary. It can also happen if the
+        primary died before it replicated the retry.
         """
         log = primary.engine.shards.find_job(history.job)
         dead = log is not None and log.shard.state(history.job) is JobState.DEAD
@@ -135,10 +136,10 @@ class LossChecker:
         return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
-        """Return whether a live node is able to run the job or otherwise bring it closer to finishing.
+        """Return whether a live node is able to run the job, or to do other work that the job depends on.
 
-        A broadcast's child job can run on only one member, even if it is retried as a dead letter. The broadcast itself
-        depends on its child jobs.
+        A broadcast creates one job for each member. Only that member can run the job, even if the job is retried as a
+        dead letter. The broadcast itself depends on all these jobs.
         """
         log = primary.engine.shards.find_job(job)
         info = None if log is None else log.shard.info(job)
@@ -157,9 +158,10 @@ class LossChecker:
 
 
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
-    """Return whether the job is a workflow step that has a valid reason to be inactive.
+    """Return whether the job is a workflow step that is not expected to run now.
 
-    The step is waiting or complete, and its workflow has either failed or has another active job.
+    That is true if the step is waiting or has completed, and one of two conditions holds: the workflow has failed, or
+    another step of the workflow is active.
     """
     record = shard.peek_record(job)
     if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):

@@ -52,9 +52,9 @@ from ..scenario import Scenario
 from ..trace import InvariantViolation, TraceStep, format_value
 
 _HEALTH_MAX = 8
-"""The maximum factor by which a node extends its timeouts when it suspects that it is unhealthy itself."""
+"""The maximum factor by which a node lengthens its failure detection timeouts while the node itself is unhealthy."""
 _BROKEN_CONNECTIONS_MIN_COUNT = 2
-"""The minimum number of broken connections between two nodes that counts as a reason for missing heartbeats."""
+"""How many times the connection between two nodes must break before the checker accepts missing heartbeats."""
 _CHECK_EVERY = 200
 _ProcessKey = tuple[NodeId, int]
 _DEPARTED = (MemberState.DEAD, MemberState.LEFT)
@@ -90,7 +90,7 @@ class _MemberObservations:
 
 @dataclass(slots=True)
 class _MessageStream:
-    """All messages that one incarnation has sent reliably to another, in the order of their sequence numbers."""
+    """All messages that one member has sent reliably to one other member, sorted by sequence number."""
 
     messages: list[Message] = field(default_factory=list[Message])
 
@@ -151,7 +151,7 @@ class MembershipChecker:
             self._check_bounds(node, step)
 
     def _on_frame_received(self, node: SimNode, view: _MemberObservations, step: TraceStep) -> None:
-        """Check that a node immediately announces that it is alive when a member reports it as suspected."""
+        """Check that a node immediately reports itself as alive when it learns that a peer suspects it to be dead."""
         frame: Frame = step.argument
         if frame.to is not None and frame.to.node != node.incarnation.node:
             self._coverage["stale frame"] += 1
@@ -202,7 +202,7 @@ class MembershipChecker:
         elif isinstance(event, PeerMisbehaved):
             if any(process.incarnation == event.peer for process in self.processes):
                 raise InvariantViolation(
-                    f"{node.address} reports misbehavior by a member that follows the protocol: {event.detail}",
+                    f"{node.address} wrongly reported that a member violated the protocol: {event.detail}",
                     format_value(event.peer),
                 )
         elif isinstance(event, OwnerChanged):
@@ -262,13 +262,13 @@ class MembershipChecker:
         believed = {item.member.incarnation for item in node.engine.members(step.now_ms) if item.state not in _DEPARTED}
         if before[0] in believed and before not in taken_over:
             reason = (
-                f"{node.address} went back to an earlier owner of the delayed queue: "
+                f"{node.address} wrongly switched back to an earlier owner of the delayed queue, "
                 f"from term {before[1]} to term {event.epoch}"
             )
             raise InvariantViolation(f"P6: {reason}", format_value(event.owner.incarnation))
 
     def _suspicion_window_ms(self) -> int:
-        """Return how long after a fault has ended a node may still suspect a peer because of that fault."""
+        """Return for how long after the end of a fault a node is still allowed to suspect that a peer is dead."""
         silence_ms = self._profile.silence_ms * heartbeat_scale(len(self.processes))
         return _HEALTH_MAX * (silence_ms + 2 * self._profile.ping_ms)
 
@@ -300,14 +300,17 @@ class MembershipChecker:
         known = len(node.engine.members(step.now_ms))
         if known > incarnations:
             raise InvariantViolation(
-                f"{node.address} knows {known} members, but only {incarnations} incarnations have existed"
+                f"{node.address} lists {known} members, but only {incarnations} members have ever existed"
             )
 
     def find_unused_capacity(self, live_nodes: Iterable[SimNode], *, idle: bool = False) -> str:
-        """Describe a member that has worker slots but has reported to a peer that it can take no jobs, or return "".
+        """Find a member that has worker slots but has reported to a peer that it cannot take any jobs.
 
         Args:
             idle: Consider only members that have a free slot now.
+
+        Returns:
+            A description of the problem, or an empty string if there is no such member.
         """
         nodes = list(live_nodes)
         for node, primary in itertools.permutations(nodes, 2):
@@ -322,7 +325,7 @@ class MembershipChecker:
                 None,
             )
             if window == 0 and node.observed.capacity and not (idle and node.executor.is_full):
-                return f"{node.address} has worker slots but advertises no capacity to {primary.address}"
+                return f"{node.address} has worker slots, but reported to {primary.address} that it cannot take jobs"
         return ""
 
     # --- outgoing messages --------------------------------------------------------------------------------------------
@@ -350,19 +353,22 @@ class MembershipChecker:
         view.sent_gossip[to, incarnation] = gossip
         if before is not None and gossip.refute_count < before.refute_count:
             raise InvariantViolation(
-                f"a member's counter decreased in gossip: {format_value(before)}, then {format_value(gossip)}",
+                f"the `refute_count` of a member must not decrease, but a node sent {format_value(before)} and then "
+                f"{format_value(gossip)}",
                 format_value(incarnation),
             )
         if gossip.state in _DEPARTED:
             return
         if before is not None and before.state in _DEPARTED:
             raise InvariantViolation(
-                f"gossip reports a departed member as live: {format_value(before)}, then {format_value(gossip)}",
+                f"a node reported a member as dead or departed ({format_value(before)}), and later as live "
+                f"({format_value(gossip)})",
                 format_value(incarnation),
             )
         if latest is not None and incarnation < latest and incarnation.node not in self._duplicated_ids:
             raise InvariantViolation(
-                f"gossip reports an old incarnation as live: {format_value(gossip)} after {format_value(latest)}",
+                f"a node reported an old incarnation as live ({format_value(gossip)}) after it had reported a newer "
+                f"one ({format_value(latest)})",
                 format_value(incarnation),
             )
         view.incarnations[to, incarnation.node] = incarnation
@@ -372,13 +378,15 @@ class MembershipChecker:
         start = frame.first_sequence - 1
         if not 0 <= start <= len(stream.messages):
             raise InvariantViolation(
-                f"sequence numbers have a gap: {frame.first_sequence} was sent after {len(stream.messages)}",
+                f"a node skipped sequence numbers: it sent message {frame.first_sequence} after message "
+                f"{len(stream.messages)}",
                 format_value(frame.sender),
             )
         known = stream.messages[start : start + len(frame.reliable)]
         if known != frame.reliable[: len(known)]:
             raise InvariantViolation(
-                f"sequence numbers from {frame.first_sequence} were reused for other messages", format_value(to)
+                f"a node reused sequence numbers for different messages, starting at {frame.first_sequence}",
+                format_value(to),
             )
         self._coverage["sequenced message resent"] += len(known) > 0
         for message in frame.reliable[len(known) :]:
@@ -391,7 +399,10 @@ class MembershipChecker:
                 self._on_answered(frame.sender, to, message)
 
     def _on_answered(self, sender: Incarnation, to: Incarnation, message: PeerResponse) -> None:
-        """Check that a reply matches a pending request. Either node may have rejoined since the request."""
+        """Check that a reply belongs to a request that is still unanswered.
+
+        The sender or the receiver may have rejoined the cluster since the request was sent.
+        """
         pending = self._pending_requests.get((_process_key(to), _process_key(sender)), {})
         if message.ref not in pending:
             raise InvariantViolation(
@@ -401,9 +412,9 @@ class MembershipChecker:
 
 
 def _process_key(incarnation: Incarnation) -> _ProcessKey:
-    """Return a key that identifies the process of an incarnation, and stays the same when that process rejoins.
+    """Return a key that identifies a process, and that does not change when the process rejoins the cluster.
 
-    The key changes on a restart, because a restarted process reuses request numbers.
+    A restarted process gets a new key, because it uses the same request numbers again.
     """
     return incarnation.node, incarnation.boot
 
@@ -420,7 +431,7 @@ _COUNTED: tuple[tuple[type[object], str], ...] = (
 
 
 def find_disagreement(nodes: Iterable[SimNode]) -> str:
-    """Describe the first disagreement among the live nodes about the cluster's members, or return ""."""
+    """Describe the first way in which the live nodes disagree about the members. Return "" if they all agree."""
     live_nodes = list(nodes)
     if not live_nodes:
         return ""  # all have left
@@ -458,7 +469,8 @@ def find_disagreement(nodes: Iterable[SimNode]) -> str:
                 )
             if status.join_number < 1 or numbers.setdefault(incarnation, status.join_number) != status.join_number:
                 return (
-                    f"{truth[incarnation]} {format_value(incarnation)} has join number {status.join_number} on "
-                    f"{node.address}, not {numbers[incarnation]}"
+                    f"the nodes disagree about the order in which members joined: {node.address} gives "
+                    f"{truth[incarnation]} {format_value(incarnation)} position {status.join_number}, expected "
+                    f"{numbers[incarnation]}"
                 )
     return ""

@@ -1,9 +1,13 @@
-"""Checks the preconditions that a primary must wait for before it accepts or starts a job.
+"""Checks that a primary does not accept or start a job before it is safe to do so.
 
-A primary must not accept or start a job that has no replica (P1). After a long stall, it must not start a job until its
-peers have confirmed that it is still a member (P2). Breaking these rules rarely causes visible harm: a job is lost only
-if the primary dies at that moment, and runs twice only if peers have declared the primary dead. This checker therefore
-reports the action itself, and does not wait for its consequences.
+There are two rules:
+
+- A primary must not accept or start a job that has no replica (P1).
+- After a long stall, a primary must not start a job until its peers have confirmed that it is still a member (P2).
+
+Breaking these rules rarely causes visible harm. A job is lost only if the primary dies at that moment, and a job runs
+twice only if peers have declared the primary dead. This checker therefore reports the broken rule itself, and does not
+wait for the harm.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from .runs import fault_window_us
 
 
 class PreconditionChecker:
-    """A checker that verifies that primaries do not accept, start or abandon jobs prematurely."""
+    """A checker that verifies that a primary does not accept a job, start it or treat it as lost too early."""
 
     def __init__(self, histories: JobHistories, fault_history: FaultHistory, scenario: Scenario) -> None:
         self._histories = histories
@@ -31,7 +35,9 @@ class PreconditionChecker:
         self._fault_window_us = fault_window_us(scenario)
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a node starts none of its own jobs while it is unsure whether its peers have declared it dead.
+        """Check that a node starts no jobs from its own shards while it is unsure whether it is still a member.
+
+        A node is unsure after a long stall, because its peers may have declared it dead meanwhile.
 
         Raises:
             InvariantViolation: The node started such a job.
@@ -50,7 +56,7 @@ class PreconditionChecker:
                     )
 
     def check_orphans(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a primary does not treat a running job as lost only because its worker has rejoined the cluster.
+        """Check that a primary does not treat a running job as lost merely because the job's worker has rejoined.
 
         Raises:
             InvariantViolation: The worker continues as a new incarnation, and this primary never declared it dead.
@@ -65,7 +71,8 @@ class PreconditionChecker:
         for history in filter(None, map(self._histories.jobs.get, killed)):
             if history.runs and all(run_record.node.incarnation in joined for run_record in history.runs):
                 raise InvariantViolation(
-                    f"P2: {node.address} abandoned a running job, but its worker is still a member", history.job
+                    f"P2: {node.address} treated a running job as lost, but the job's worker is still a member",
+                    history.job,
                 )
 
     def on_run_start(self, history: JobHistory, run: Run, primaries: list[SimNode], at_us: int) -> None:
@@ -78,7 +85,7 @@ class PreconditionChecker:
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
 
     def on_accepted(self, node: SimNode, answer: Accepted, at_us: int) -> None:
-        """Check that a job is replicated before it is accepted. Of a batch, only the last job is checked.
+        """Check that a job is replicated before it is accepted. For a batch, check only the last job.
 
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.

@@ -25,11 +25,11 @@ from ..workload import SimOptions
 MAJORITY_FIRST_SEED = 100_000
 _MAJORITY_PROBABILITY = 0.25
 _SLACK_US = 400_000
-"""Extra time that allows for clock drift, and for the delay before the executor starts a submitted job."""
+"""The tolerance of the quorum check, for clock drift and for the delay before an executor starts a job."""
 
 
 def draw_majority_mode(seed: int, options: SimOptions, scenario: Scenario) -> tuple[SimOptions, Scenario]:
-    """Return the options and the scenario, modified to use `partition="majority"` if the seed selects that mode.
+    """Return the options and the scenario to use. For some seeds, they are changed to `partition="majority"`.
 
     In majority mode every exited process is restarted, because the cluster might otherwise never have a majority again.
     """
@@ -52,7 +52,7 @@ class QuorumChecker:
         self._lease_us = 1000 * (profile.silence_ms + 2 * profile.ping_ms) + _SLACK_US
 
     def on_run_start(self, run: Run, node: SimNode, processes: Iterable[SimNode], at_us: int) -> None:
-        """Check that the node that starts a job could recently reach a quorum.
+        """Check that a node starts a job only if it was recently able to reach a quorum of nodes.
 
         Raises:
             InvariantViolation: The node was cut off from too many other nodes.
@@ -69,13 +69,14 @@ class QuorumChecker:
         ]
         if len(reachable) < self._quorum:
             raise InvariantViolation(
-                f"a job started on {node.address}, which reaches {len(reachable)} nodes; the quorum is {self._quorum}",
+                f"{node.address} started a job although it can reach only {len(reachable)} nodes, and the quorum is "
+                f"{self._quorum}",
                 run.job,
             )
         if len(reachable) < len(addresses):
             self._coverage["run on the larger side"] += 1
 
     def _was_connected(self, first: str, second: str, at_us: int) -> bool:
-        """Return whether two addresses could exchange messages recently enough for a quorum lease to be valid."""
+        """Return whether two addresses could exchange messages recently, within the duration of a quorum lease."""
         cuts = self._routes.cuts
         return all(at_us - cuts.get(route, at_us) <= self._lease_us for route in ((first, second), (second, first)))

@@ -45,7 +45,7 @@ from .losses import LossChecker
 _SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryDeadLetter, DiscardDeadLetter)
 _FAULT_WINDOW_US = 12_000_000
 _POISON_COUNT = 3
-"""The number of times that a process may die while running a job, before the cluster stops retrying that job."""
+"""The cluster stops retrying a job after this many processes have died while they were running that job."""
 
 
 class ReplyChecker:
@@ -68,7 +68,7 @@ class ReplyChecker:
         self._exited_members: dict[PendingCallKey, set[str]] = {}
 
     def on_call(self, node: SimNode, caller: Caller, call: Call | AbandonRequest) -> None:
-        """When a node receives a query about the whole cluster, record which of its members have already exited."""
+        """If the call is a cluster-wide query, record which members on the node's member list have already exited."""
         if not isinstance(call, CLUSTER_QUERIES):
             return
         known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
@@ -108,7 +108,9 @@ class ReplyChecker:
             return
         unnamed = sorted(name for name in self._exited_members.get((node, caller), ()) if name not in named)
         if unnamed:
-            raise InvariantViolation(f"P7: {node.address} failed to report that {unnamed[0]} did not answer")
+            raise InvariantViolation(
+                f"P7: {node.address} replied to a cluster-wide query without reporting that {unnamed[0]} did not answer"
+            )
 
     def _on_refused(self, call: Enqueue, answer: Refused) -> None:
         if answer.reason is not Refusal.NOT_ACCEPTED:
@@ -136,9 +138,12 @@ class ReplyChecker:
             raise InvariantViolation(f"P7: {node.address} reported an accepted, unfinished job as unknown", job)
 
     def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
-        """Find an in-process call that should have been answered by now. Return an error message and a job id, or None.
+        """Find a call from a node's own process that has no reply, although it should have one by now.
 
-        A call that waits for an unfinished job is allowed to stay unanswered.
+        A call that waits for an unfinished job needs no reply yet.
+
+        Returns:
+            An error message and the id of the job, or None if there is no such call.
         """
         for (node, caller), (call, since_us) in self._histories.pending_calls.items():
             if node not in live_nodes or not isinstance(caller, int) or caller in node.abandoned_calls:
@@ -208,10 +213,10 @@ class ReplyChecker:
             )
 
     def _is_poison(self, history: JobHistory) -> bool:
-        """Return whether the cluster may have stopped retrying the job because processes died while running it.
+        """Return whether so many processes died during this job that the cluster is allowed to stop retrying it.
 
-        After a restart, a node cannot know whether an assigned job had started. So every process that has exited may
-        count as such a death, even if it died after the assignment but before the job started.
+        After a restart from a journal, a node cannot know whether an assigned job had started. With journals, every
+        process that has exited therefore counts, even if it died before the job started.
         """
         since_us = history.enqueues[0].at_us if history.enqueues else history.runs[0].at_us if history.runs else 0
         exited = [

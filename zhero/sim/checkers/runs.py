@@ -1,4 +1,4 @@
-"""Checks every job at the moment that it starts: whether it may run, when, and how often (P2, P3).
+"""Checks each job when it starts: that it is allowed to run, is not early, and is not repeated (P2, P3).
 
 - A job never runs if it was not enqueued, was refused, or was confirmed as cancelled.
 - A job runs with the task and arguments that were enqueued, and not before its due time. The primary measures a delay
@@ -39,7 +39,7 @@ def fault_window_us(scenario: Scenario) -> int:
 
 
 class RunChecker:
-    """A checker that verifies that jobs run unaltered, on time and no more often than allowed (P2, P3)."""
+    """A checker that verifies that no job is altered, starts early or runs too many times (P2, P3)."""
 
     def __init__(
         self,
@@ -115,15 +115,18 @@ class RunChecker:
         )
 
     def _last_worker_is_healthy(self, history: JobHistory) -> bool:
-        """Return whether the job's last worker is alive, and all later faults were isolated deaths of other nodes."""
+        """Return whether the node that last ran the job is alive, and no fault can explain a second run.
+
+        Other nodes are allowed to have died, if they died one at a time.
+        """
         last = history.runs[-1]
         since_us = min(history.accepted_us or last.at_us, last.at_us) - self._fault_window_us
         return not last.node.observed.has_left and self._fault_history.only_repaired_deaths(last.node, since_us)
 
     def _is_recorded(self, history: JobHistory) -> bool:
-        """Return whether a journal stored the job's completion, and no later fault can have lost that record.
+        """Return whether a journal has recorded that the job finished, and that record cannot have been lost since.
 
-        The only later faults may be simultaneous kills of all nodes of a healthy cluster.
+        The record is safe only if the later faults did nothing but kill all nodes of a healthy cluster at once.
         """
         last, fault_history = history.runs[-1], self._fault_history
         if not last.ended_us or runs_again(last.report):
@@ -139,7 +142,7 @@ class RunChecker:
         return False
 
     def on_job_finished(self, history: JobHistory) -> None:
-        """Check that a job which a node has just reported as finished had not finished before.
+        """Check that a job is not reported as finished for a second time.
 
         Raises:
             InvariantViolation: The job finished twice, and no fault explains this.
@@ -161,7 +164,7 @@ class RunChecker:
             raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
 
     def on_retried(self, node: SimNode, event: JobRetried) -> None:
-        """Check that the error in a `JobRetried` event is the error that the executor reported for that attempt.
+        """Check that a `JobRetried` event contains the same error that the executor reported for that attempt.
 
         Raises:
             InvariantViolation: No run with that attempt number ended with that error.
@@ -181,13 +184,17 @@ class RunChecker:
         if runs and all(
             run_record.report is None or run_record.report.outcome.failure != event.failure for run_record in runs
         ):
-            message = f"P2: {node.address} retried attempt {event.attempt} of a job with the error of another attempt"
+            message = (
+                f"P2: {node.address} retried a job after attempt {event.attempt}, but reported the error of a "
+                "different attempt"
+            )
             raise InvariantViolation(message, event.job)
 
     def find_exemption(self, history: JobHistory, others: list[SimNode], min_us: int = 1 << 60) -> str:
-        """Describe a fault that affected a node involved with the job, or return an empty string.
+        """Describe a fault on any node that handled the job. Return an empty string if there was no such fault.
 
-        The search starts shortly before the job's last run, or shortly before `min_us` if that is earlier.
+        Only recent faults count: those since shortly before the job's last run, or since shortly before `min_us` if
+        that is earlier.
         """
         involved = dict.fromkeys([*others, *history.enqueue_nodes])
         since_us = history.accepted_us
@@ -244,7 +251,7 @@ class RunChecker:
             and not self._fault_history.has_any_exit
         ):
             raise InvariantViolation(
-                f"P2: a job first ran as attempt {run.attempt}, but no fault was injected", run.job
+                f"P2: a job's first run has attempt number {run.attempt}, but no fault was injected", run.job
             )
         if run.attempt < 1 or run.tries < 1 or run.tries > run.attempt:
             raise InvariantViolation(
@@ -259,7 +266,10 @@ class RunChecker:
     # --- permission to start ------------------------------------------------------------------------------------------
 
     def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
-        """Describe the rule that starting this job would break, or return "". A fault may still justify the start."""
+        """Describe the rule that this job breaks by starting now. Return "" if it breaks no rule.
+
+        The caller then checks whether a fault explains the start.
+        """
         early_us = self._early_us(history, at_us)
         if early_us > 0:
             raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
@@ -286,9 +296,9 @@ class RunChecker:
         return ""
 
     def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
-        """Return whether the job's schedule may have been lost since `at_us`.
+        """Return whether the schedule that created this job may have been lost since `at_us`.
 
-        A new schedule derives its occurrence numbers from the clock, so it may repeat one.
+        A new schedule derives the sequence numbers of its jobs from the clock, so it might use a number again.
         """
         if self._fault_history.disk_history.all_have_journals:
             return False
@@ -304,8 +314,8 @@ class RunChecker:
     def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
         """Return whether the cluster may have forgotten that a job with this id has finished.
 
-        The cluster remembers such ids for deduplication until they expire or are evicted. After that, a primary that
-        returns to the cluster can run the job again.
+        The cluster remembers the ids of finished jobs for deduplication, until the ids expire or are evicted. If an old
+        primary returns to the cluster after that, it can run the job again.
         """
         once = any(run_record.run.header.once for run_record in history.runs)
         if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
@@ -331,11 +341,11 @@ class RunChecker:
         return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION
 
     def _min_duration_us(self, duration_ms: int) -> int:
-        """Return the shortest simulation time that a fast node clock can measure as `duration_ms`."""
+        """Return how much simulation time passes while the fastest possible node clock advances by `duration_ms`."""
         return max(0, duration_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDING_US)
 
     def _was_enqueued_again(self, history: JobHistory, since_us: int) -> bool:
-        """Return whether a caller may have created a second job with this id after the first job was forgotten."""
+        """Return whether a caller may have enqueued a second job with this id after the cluster forgot the first."""
         enqueues = self._get_enqueues(history)
         if len(enqueues) < 2:
             return False

@@ -14,11 +14,11 @@ from ...core.schema.values import TaskSpec
 SKEW_MAX_MS = 30
 """The maximum error of a simulated node's wall clock."""
 WALL_CLOCK_STEP_MS = 3
-"""The smallest change in the difference between wall clock and engine clock that is reported to the engine."""
+"""The engine is notified when the wall clock has shifted by at least this much relative to the engine's clock."""
 
 
 def period_ms(spec: TaskSpec) -> int:
-    """Return the approximate interval between the occurrences of a periodic task."""
+    """Return the approximate time between two runs of a periodic task."""
     return int(spec.cron.split()[0]) if spec.cron else spec.frequency_ms
 
 
@@ -29,5 +29,5 @@ def next_cron_time(cron: str, after_ms: int) -> int:
 
 
 def skew_ms(address: str) -> int:
-    """Return the error of the wall clock at an address. The error does not depend on the seed."""
+    """Return by how many milliseconds the wall clock of a node is wrong. The value is the same for every seed."""
     return sum(address.encode()) % (2 * SKEW_MAX_MS + 1) - SKEW_MAX_MS

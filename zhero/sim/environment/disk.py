@@ -42,21 +42,21 @@ DurabilityLevel = Literal["process", "power"]
 _pack_chunk, _ = packer(JournalChunk, "portion")
 
 RESERVE_COUNT = 200
-"""The number of transactions that fit in the space reserved for when the disk is full."""
+"""The number of transactions that a journal can still write to its reserved space after the disk has become full."""
 _RETRY_US = 250_000
 """The interval between attempts to write to a full disk."""
 _WRITE_US = (100, 3_000)
 _SYNC_US = (500, 12_000)
 _SLOW_US = (50_000, 1_500_000)
 _SLOWDOWNS = (1, 1, 1, 8)
-"""The equally likely factors by which a disk's writes are slowed down."""
+"""The factors that multiply the duration of a disk's writes. The node id selects one of them for each disk."""
 _SYNCED_EVERY = 40
-"""About one in this many transactions is synced automatically, as when SQLite checkpoints its write-ahead log."""
+"""A simulated disk syncs itself after about this many transactions, as SQLite does at a WAL checkpoint."""
 
 
 @dataclass(slots=True)
 class _SyncedSegment:
-    """The synced data of one shard or replica in a simulated journal. `chunks` is ordered by its keys."""
+    """The data of one shard or replica that has been synced to a simulated disk. `chunks` is sorted by key."""
 
     head: StoredSegment
     chunks: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
@@ -98,7 +98,7 @@ class SimDisk:
         self._primary_segments: set[int] = set()  # segments of the shards for which this node is primary
 
     def write(self, persists: Sequence[Persist], at_us: int = 0) -> None:
-        """Write the operations as one transaction, which from now on survives the end of the process."""
+        """Write the operations to the disk as one transaction. The data then survives if the process exits."""
         steps = [step for persist in persists for step in persist.ops]
         for step in steps:
             if isinstance(step, CreateSegment) and not step.is_replica:
@@ -128,7 +128,7 @@ class SimDisk:
         return len(self._unsynced)
 
     def is_primary(self, segment: int) -> bool:
-        """Return whether this journal segment stores a shard that this node is the primary of, and not a replica."""
+        """Return True if this journal segment stores one of the node's own shards, and False for a replica."""
         return segment in self._primary_segments
 
     def read(self) -> JournalContents:
@@ -138,7 +138,7 @@ class SimDisk:
         return JournalContents(segments, self._metadata)
 
     def corrupt(self, rng: Random, node: NodeId) -> None:
-        """Make a random part of the journal unreadable, and set `node` as the id of the next process."""
+        """Make a random part of the journal unreadable. The next process that uses the disk gets the node id `node`."""
         share = rng.choice((0.02, 0.3, 0.9))
         self.sync()
         for synced in self._segments.values():  # losing a chunk also loses its updates to earlier chunks
@@ -154,9 +154,9 @@ class SimDisk:
         self._segments, self._primary_segments, self._salvaged = {}, set(), salvaged
 
     def recover(self) -> JournalContents:
-        """Return the journal's contents for a starting process.
+        """Return the contents of the journal for a process that is starting.
 
-        Only the first call returns data from a damaged journal.
+        If the journal is damaged, only the first call returns the data that is still readable.
         """
         recovered = self.read()
         if self.is_damaged:
@@ -231,7 +231,10 @@ def _read_segment(segment: _SyncedSegment) -> StoredSegment:
 
 
 def _corrupt_segment(segment: StoredSegment, rng: Random, share: float) -> None:
-    """Damage a stored shard: drop a fraction of its rows and log entries, and the rows that depend on them."""
+    """Damage a stored shard by deleting a fraction (`share`) of its rows and log entries.
+
+    Rows that depend on a deleted row are deleted too.
+    """
     chunk = segment.contents
 
     for rows in (
@@ -349,7 +352,7 @@ class SimJournalThread:
         self._start_next_batch()
 
     def _poll_free_space(self) -> None:
-        """Poll until the disk has free space again. Then restore the reserved space and notify the node."""
+        """Wait until the disk has free space again. Then refill the reserved space and notify the node."""
         if self._has_exited or self.is_broken:
             return
         if self._disk.is_full:

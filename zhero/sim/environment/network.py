@@ -28,7 +28,10 @@ from .routes import SimPipe, SimRoutes, WirePayload
 CHANNEL_MAX_COUNT = 1_000
 """The maximum number of frames queued or in flight on one channel. Further frames are dropped."""
 HEARTBEATS_MAX_COUNT = 30
-"""The maximum number of heartbeats in flight to one subscriber. It is low, so that long outages reach the limit."""
+"""The maximum number of heartbeats in flight to one subscriber.
+
+The limit is low on purpose, so that a long network outage reaches it.
+"""
 LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
 _REDIAL_US = (100_000, 400_000)
@@ -43,7 +46,7 @@ class SimProcess(Protocol):
 
     @property
     def address(self) -> str:
-        """The name of the address at which the process runs."""
+        """The host name of the process in the simulated network, such as "web-1"."""
         ...
 
     @property
@@ -89,9 +92,9 @@ class SimNetwork:
         return self._listeners.get(endpoint)
 
     def remove_process(self, process: SimProcess, *, killed: bool) -> None:
-        """Remove a process that has exited.
+        """Remove a process that has exited from the network.
 
-        Frames that it sent may still arrive, but some are lost if it was killed.
+        Frames that the process has already sent can still arrive. If the process was killed, some of them are lost.
         """
         for endpoint in [endpoint for endpoint, listener in self._listeners.items() if listener is process]:
             del self._listeners[endpoint]
@@ -108,7 +111,7 @@ class SimNetwork:
                 subscription.break_connection()
 
     def break_connections(self, first: str, second: str) -> None:
-        """Break most connections between two addresses."""
+        """Break each connection between the two addresses with a probability of 70 %."""
         pair = (min(first, second), max(first, second))
         self.broken_at_us.setdefault(pair, []).append(self.routes.now_us())
         links: list[SimChannel | SimSubscription] = [*self._channels, *self._subscriptions]
@@ -271,7 +274,7 @@ class SimChannel:
         self.send_bytes(self._network.through_codec(frame))
 
     def send_bytes(self, payload: WirePayload) -> None:
-        """Send or queue a frame or raw bytes, without the usual check that encodes and decodes the frame."""
+        """Send or queue a frame or raw bytes. Unlike `send`, do not check that the data can be encoded and decoded."""
         pending_count = len(self._waiting) + (len(self._pipe.in_flight) if self._pipe is not None else 0)
         if self._closed:
             self._network.lost_count += 1
@@ -302,7 +305,10 @@ class SimChannel:
             self._dial_later(_REDIAL_US)
 
     def on_owner_exit(self, *, killed: bool) -> None:
-        """Close the channel because its process has exited: at once after a kill, and otherwise after a short delay."""
+        """Close the channel because its process has exited.
+
+        The channel closes immediately if the process was killed, and after a short delay otherwise.
+        """
         if killed:
             self.close()
         else:
@@ -383,7 +389,7 @@ class SimSubscription:
     def write(self, frame: Frame) -> None:
         """Forward a published heartbeat to the subscriber.
 
-        Drop it if too many are in flight, and sometimes at random.
+        The heartbeat is dropped if too many heartbeats are in flight. Some heartbeats are also dropped at random.
         """
         if self._pipe is None:
             return

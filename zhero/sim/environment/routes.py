@@ -105,7 +105,7 @@ class SimRoutes:
         return self.healed_us.get((source, target), -(1 << 60))
 
     def park(self, pipe: SimPipe) -> None:
-        """Remember a connection whose route is blocked, so that it is resumed when a route is restored."""
+        """Remember a connection that is blocked by a network fault, so that it can be resumed when the fault ends."""
         self._stalled_pipes.append(pipe)
 
 
@@ -141,7 +141,7 @@ class SimPipe:
         return in_flight[arriving_count:]
 
     def resume(self) -> None:
-        """Resend the frames in flight, if this connection was waiting for its blocked route to be restored."""
+        """Resend the frames in flight if a network fault had blocked this connection."""
         if not self._is_stalled:
             return
         self._is_stalled = False

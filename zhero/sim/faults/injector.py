@@ -86,7 +86,7 @@ class FaultInjector:
             self._schedule_next(kind, mean_ms)
 
     def stop(self) -> None:
-        """Stop injecting new faults. Active faults last until their scheduled end."""
+        """Stop injecting new faults. Faults that are already active continue until their scheduled end."""
         self._active = False
 
     def heal(self) -> None:
@@ -106,14 +106,17 @@ class FaultInjector:
                     self._simulation.start_at(address)
 
     def on_exit(self, node: SimNode) -> None:
-        """Restart the first node with a new id, if that node exited because another process was using its id."""
+        """Handle the exit of a process, by restarting the simulation's first node if necessary.
+
+        If the first node exited because another process was using its node id, it is restarted with a new id.
+        """
         first = self._simulation.addresses[0]
         exited_by_itself = not (node.was_killed or node.observed.is_leaving or node.disk is not None)
         if self._healed and node is first.node and exited_by_itself and self._first_is_seed():
             self._call_later_ms(_NEW_IDENTITY_DELAY_MS, lambda: self._restart_with_new_id(first))
 
     def _first_is_seed(self) -> bool:
-        """Return whether a live node has the first node's address as a seed, and so may need it to find the cluster."""
+        """Return whether any live node uses the simulation's first node as its seed node, to find the cluster."""
         first = self._simulation.addresses[0]
         return any(first.endpoint in address.seeds for address in self._simulation.addresses if address.live_node)
 
@@ -350,7 +353,7 @@ class FaultInjector:
         self._simulation.network.break_connections(*self._pick_two_addresses())
 
     def _report_false_disconnect(self) -> None:
-        """Report a broken connection to a node although the connection is intact."""
+        """Simulate a false alarm: notify a node that one of its connections has broken, although it has not."""
         nodes = self._live_nodes()
         if len(nodes) > 1:
             node, peer = self._rng.sample(nodes, 2)

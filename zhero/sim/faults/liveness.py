@@ -27,25 +27,25 @@ from .outages import OutageInjector
 
 FINISH_MAX_US = 120_000_000
 JOB_MAX_US = 20_000_000
-"""The extra time that a single node gets for each unfinished job, in addition to `FINISH_MAX_US`."""
+"""The extra time that a single node is given for each unfinished job, in addition to `FINISH_MAX_US`."""
 CLUSTER_FINISH_MAX_US = 90_000_000
 LOW_PRIORITY_JOB_MAX_US = 20_000_000
-"""The extra time that a cluster gets for each unfinished low-priority job.
+"""The extra time that a cluster is given to finish its jobs, for each low-priority job that is unfinished.
 
 Only one in 16 assignments goes to a low-priority job. With few worker slots and a slow network, each assignment takes
 more than a second.
 """
 LEAVE_MAX_US = 30_000_000
-"""The maximum time that a node may take to exit after it is asked to shut down."""
+"""The maximum time that a node is allowed to take to exit after it is asked to shut down."""
 HANDOFF_MIN_MS = 10_000
-"""The shutdown timeout below which a node may be unable to hand off its jobs."""
+"""The shortest shutdown timeout that gives a node enough time to hand off its jobs to other nodes."""
 WINDOWS_MAX_US = 20_000_000
-"""How long a member with worker slots may report that it can take no jobs, while no job is waiting.
+"""How long a member that has worker slots is allowed to refuse jobs while no job is waiting in the cluster.
 
 Periodic jobs may occupy its slots during this time.
 """
 WATCHED_MAX_COUNT = 5
-"""The maximum number of nodes for which the costly final check, that schedules keep running, is performed."""
+"""The size of the largest cluster that gets the final check that schedules keep running. That check is slow."""
 IDLE_US = 10_000_000
 """How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
@@ -117,8 +117,8 @@ class LivenessPhase:
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
         """Return whether the cluster is allowed to start jobs.
 
-        With `partition="majority"`, it is not allowed to if too many nodes died and were replaced by nodes with new
-        ids.
+        With `partition="majority"`, the cluster loses its majority if too many nodes have died and were replaced by
+        nodes with new ids. It then starts no jobs.
         """
         simulation, limits = self._simulation, self._simulation.options.limits
         live_ids = {node.incarnation.node for node in simulation.live_nodes}
@@ -170,7 +170,7 @@ class LivenessPhase:
         for node, at_ms in ends_ms.items():
             job_model = node.job_model
             if job_model.reply_model.is_leaving and not node.shutdown_checker.has_left and not node.has_exited:
-                raise InvariantViolation("the node was asked to shut down but never finished")
+                raise InvariantViolation("the node was asked to shut down but never finished its shutdown")
             for job in [] if job_model.reply_model.is_leaving or node.has_exited else job_model.unfinished(at_ms):
                 raise InvariantViolation("P1: the job never finished after all faults were healed", job.job, job.task)
             simulation.coverage["job of a removed task"] += any(
@@ -216,7 +216,7 @@ class LivenessPhase:
             cluster_checker.occurrence_checker.check_all_continue(simulation.live_nodes, since_us)
 
     def _check_windows_open(self) -> None:
-        """Check that every member with worker slots offers to take jobs from all peers while no job is waiting."""
+        """Check that, in an idle cluster, each member that has worker slots offers to run the jobs of all its peers."""
         simulation = self._simulation
 
         def are_open() -> bool:
@@ -231,7 +231,7 @@ class LivenessPhase:
     # --- agreement ------------------------------------------------------------------------------------------------
 
     def heal_bound_us(self) -> int:
-        """Return how long the nodes may still disagree about membership after all faults are healed."""
+        """Return how long the nodes are allowed to disagree about the member list after all faults have ended."""
         profile = self._simulation.profile
         silence_ms = 8 * (profile.silence_ms + 2 * profile.ping_ms)
         suspicion_ms = 2 * profile.suspicion_ms * profile.suspicion_max
@@ -315,7 +315,7 @@ class LivenessPhase:
 
 
 def _is_done(node: SimNode, at_ms: int) -> bool:
-    """Return whether the node has exited or finished every job that it accepted up to `at_ms`."""
+    """Return whether the node has exited, or has finished all jobs that it accepted before or at `at_ms`."""
     job_model = node.job_model
     return (
         node.has_exited
@@ -333,5 +333,8 @@ def _may_start(node: SimNode) -> bool:
 
 
 def _has_backlog(node: SimNode) -> bool:
-    """Return whether the node has more ready jobs than it can run at once. Periodic jobs may then wait indefinitely."""
+    """Return whether the node has more ready jobs than it can run at once.
+
+    In that state, there is no limit on how long a periodic job can be delayed.
+    """
     return sum(len(log.shard.ready) for log in node.engine.shards) > node.observed.capacity

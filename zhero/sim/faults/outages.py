@@ -80,7 +80,7 @@ class OutageInjector:
         self._active = False
 
     def heal(self) -> None:
-        """Repair all disks, and restart most of the exited processes that have a disk."""
+        """Repair all disks. Then restart most of the nodes that have exited and have a disk."""
         simulation = self._simulation
         self._active, self._healed = False, True
         for address in simulation.addresses:
@@ -132,7 +132,7 @@ class OutageInjector:
     # --- power ----------------------------------------------------------------------------------------------------
 
     def _blackout(self) -> None:
-        """Kill every process. Written data survives."""
+        """Kill all processes at the same time. Data that they have written to disk survives."""
         self._coverage["blackout"] += 1
         self._kill_and_restart(self._live_nodes())
 
@@ -212,7 +212,7 @@ class OutageInjector:
             self._call_later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_full", False))
 
     def _fail_next_sync(self) -> None:
-        """Make a disk's next sync fail. Its unsynced data may be lost, and its node shuts itself down."""
+        """Make the next sync of a disk fail. The disk can lose its unsynced data, and its node shuts down."""
         address = self._pick_address_with_disk()
         if address is not None and address.disk is not None and not address.disk.fails:
             address.disk.fails = True

@@ -59,10 +59,10 @@ from .jobs import JobModel
 from .schedules import ScheduleModel
 
 _PASSIVE_METHODS = ("give_up",)
-"""The kinds of simulation step that only give the engine information, so that it may still have pending work."""
+"""The kinds of simulation step that only pass information to the engine, and do not let it do its pending work."""
 _CHECKED_COUNT = 30
 _CHECKED_IDLE_COUNT = 5
-"""The average number of jobs that the engine's consistency check may inspect per step.
+"""The average number of jobs that the engine's consistency check is allowed to inspect in one simulation step.
 
 `_CHECKED_COUNT` applies to steps that add log entries, and `_CHECKED_IDLE_COUNT` to all other steps.
 """
@@ -144,7 +144,7 @@ class ReplicaChecker:
             self.add_shard(log)
 
     def add_shard(self, log: ShardLog) -> None:
-        """Create the checker's own replica of a shard, from a snapshot of the shard's current contents."""
+        """Start checking a shard. The checker builds its own replica from a snapshot of the shard's contents."""
         replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
             replica.epoch = max(replica.epoch, chunk.epoch)
@@ -201,9 +201,10 @@ class ReplicaChecker:
 
 
 def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
-    """Return the header and the encoded data of each queued job.
+    """Return the header and the encoded data of each queued job, so that a shard can be compared with its replica.
 
-    Queued jobs refer to their headers by number. The numbers are resolved here, because a replica may use other ones.
+    A queued job stores only the number of its header. This function looks up the header itself, because the replica can
+    use a different number for the same header.
     """
     headers = shard.headers.from_number(0)
     return {job: (headers[int.from_bytes(packed[:4])], packed[4:]) for job, packed in queue.items()}
@@ -212,7 +213,10 @@ def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header
 _REPLICATED_FIELDS = attrgetter(
     *(item.name for item in fields(JobRecord) if item.name not in ("state", "started_at_ms"))
 )
-"""A getter for the replicated fields of a job record. The start time is for display only and is not replicated."""
+"""A function that returns the replicated fields of a job record.
+
+The start time is not one of them, because it is used only for display.
+"""
 
 
 def _first_difference(primary_jobs: dict[JobId, JobRecord], replica_jobs: dict[JobId, JobRecord]) -> JobId | None:
@@ -249,7 +253,7 @@ class _ReadyLane:
 
     @property
     def bound(self) -> int:
-        """The maximum number of other jobs that may be assigned while the first of these ready jobs waits.
+        """The maximum number of other jobs that are allowed to be assigned before the first job of this group.
 
         The node's own shard and the delayed queue take turns. Within each of them, the child jobs of broadcasts
         alternate with other jobs. One assignment in 16 goes to the lower priorities in round-robin order, and the tasks
@@ -310,7 +314,7 @@ class FairnessChecker:
     def _register(self, job: JobId, name: str, task: str, priority: int, is_broadcast: bool) -> None:
         """Record the queue, task and priority of a new job.
 
-        For a broadcast, only its child jobs are recorded, later.
+        A broadcast itself is not recorded. The jobs that it creates for the members are recorded later.
         """
         if self._key_of.pop(job, None) is not None:
             self._reused_ids.add(job)

@@ -33,7 +33,10 @@ _STATES = {
     JobState.DEAD: (JobState.DEAD,),
     JobState.ABSENT: (JobState.ABSENT,),
 }
-"""The engine states that match each model state. For example, the model does not distinguish ready from delayed."""
+"""For each state of a job in the model, the states that the job is allowed to have in the engine.
+
+For example, a job that is ready in the model can be ready or delayed in the engine.
+"""
 
 
 class JobModel:
@@ -99,9 +102,10 @@ class JobModel:
         self._compare()
 
     def _on_input(self, step: TraceStep) -> int:
-        """Update the model with what the engine was given in this step.
+        """Update the model with the input that the engine received in this simulation step.
 
-        Return how many executor reports are outdated.
+        Returns:
+            The number of outdated executor reports in the input. The engine must ignore those reports.
         """
         if step.method == "tick":
             self.state.ticked_ms = step.now_ms
@@ -129,7 +133,7 @@ class JobModel:
                 self.state.counters["started"] += 1
 
     def _on_finished(self, reports: list[RunReport], step: TraceStep) -> int:
-        """Update the model with the executor's reports of finished jobs. Return how many reports are outdated."""
+        """Update the model with the executor's reports of finished jobs. Return the number of outdated reports."""
         ignored = 0
         for report in reports:
             job = self.state.jobs.get(report.job)
@@ -150,7 +154,10 @@ class JobModel:
         return ignored
 
     def _on_cannot_stop(self, job: JobId) -> None:
-        """Expect each cancel call for this job, or for its broadcast, to return False, because the job cannot stop."""
+        """Update the model when the executor cannot stop a running job.
+
+        Each pending call that cancels this job, or the broadcast that created it, must now return False.
+        """
         self._coverage["cannot stop"] += 1
         parent = self.state.jobs[job].parent
         for caller, (awaited, cancel) in list(self.state.waiters.items()):
@@ -193,14 +200,14 @@ class JobModel:
         able = self.capacity > 0 and not busy and self._child_id_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
             raise InvariantViolation(
-                f"P5: a broadcast was sent to the wrong members (this node can run it: {able})", entry.job
+                f"P5: a broadcast was sent to the wrong members (this node is able to run the task: {able})", entry.job
             )
         self._coverage["broadcast"] += able
         self._coverage["occurrence skipped by a busy member"] += busy
         self.state.fan_out(broadcast, entry.members, entry.skipped, step.now_ms)
 
     def _on_done(self, entry: Done, step: TraceStep) -> None:
-        """Check a broadcast's child jobs that the engine marks as skipped or lost because their task was removed."""
+        """Check that the engine skips a broadcast's job, or marks it as lost, only if the job's task was removed."""
         for job_id, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             if outcome.status not in (Status.SKIPPED, Status.LOST):
                 continue
@@ -217,16 +224,16 @@ class JobModel:
             self.state.finish(child, outcome, step.now_ms)
 
     def _is_busy(self, task: str) -> bool:
-        """Return whether an earlier scheduled broadcast of this task still has an unfinished child job."""
+        """Return whether this node has an unfinished job from an earlier run of this periodic broadcast task."""
         return any(
             other.state is JobState.BROADCAST and other.task == task and other.number and other.open_children
             for other in self.state.live.values()
         )
 
     def _child_id_is_free(self, job: JobId) -> bool:
-        """Return whether the id that this broadcast's child job would get is unused.
+        """Return whether the job that this broadcast would create on this node has an id that is not in use.
 
-        A child job of an older broadcast may still have that id, if it was retried as a dead letter.
+        The id can still be in use if an older broadcast had the same id, and its job was retried as a dead letter.
         """
         child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
         return child is None or not child.is_live
@@ -264,7 +271,8 @@ class JobModel:
         self.state.assign(job)
         if self.state.assigned_count > self.capacity:
             raise InvariantViolation(
-                f"{self.state.assigned_count} jobs are assigned, but the capacity is {self.capacity}", run.job
+                f"{self.state.assigned_count} jobs are assigned to the executor, but it accepts only {self.capacity}",
+                run.job,
             )
 
     # --- checks ---------------------------------------------------------------------------------------------------
@@ -298,7 +306,9 @@ class JobModel:
             job_state, known = self.engine_state(job), state.jobs[job]
             if job_state not in _STATES[known.state]:
                 raise InvariantViolation(
-                    f"P1: a job is {job_state.value}, expected {known.state.value}", job, known.task
+                    f"P1: a job has the state {job_state.value}, but the model expects {known.state.value}",
+                    job,
+                    known.task,
                 )
         shards = [log.shard for log in self._engine.shards]
         actual = (sum(map(len, shards)), sum(len(shard.dead) for shard in shards), sum(shard.bytes for shard in shards))

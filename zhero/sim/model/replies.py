@@ -107,7 +107,7 @@ class ReplyModel:
     def on_call(
         self, caller: Caller, call: Call | AbandonRequest, answers: dict[Caller, list[Answer]], step: TraceStep
     ) -> None:
-        """Check one call. If the node answered it immediately, remove that reply from `answers`."""
+        """Check one call to the node. If the node replied immediately, remove that reply from `answers`."""
         if isinstance(call, AbandonRequest):
             self._state.waiters.pop(caller, None)
             return
@@ -153,11 +153,11 @@ class ReplyModel:
             self._coverage["reply names unresponsive members"] += 1
 
     def has_cluster_query(self, caller: Caller) -> bool:
-        """Return whether the caller has a cluster-wide query that is pending or was answered in this step."""
+        """Return whether the caller made a cluster-wide query that is unanswered, or was answered just now."""
         return caller in self._query_deadlines or caller in self._answered_queries
 
     def _waits_for_job(self, caller: Caller, call: Call) -> bool:
-        """Return whether the call is answered when a job finishes rather than immediately."""
+        """Return whether the node replies to this call only when a job finishes, instead of replying immediately."""
         waiters = self._state.waiters
         full = len(waiters) - (caller in waiters) >= self._limits.waiters_max_count
         if full or not isinstance(call, (AwaitResult, CancelJob)):
@@ -226,7 +226,9 @@ class ReplyModel:
         new = [job for job in params if not state.must_be_known(job, now_ms)]
         periodic = spec is not None and spec.frequency_ms > 0
         if params and not new and reason not in _INVALID_CALL_REFUSALS and not periodic:
-            raise InvariantViolation(f"P7: enqueuing an existing job again was refused as {reason.value}", *params)
+            raise InvariantViolation(
+                f"P7: the node wrongly refused a repeated enqueue call for an existing job ({reason.value})", *params
+            )
         taken = [job for job in params if job in self.unexplained_puts]
         if taken:
             raise InvariantViolation(f"P7: a job was refused as {reason.value} but was still stored", *taken)
@@ -273,10 +275,10 @@ class ReplyModel:
             self._state.finish(job, CANCELLED, step.now_ms)
 
     def _request_stop(self, job: ModelJob, step: TraceStep) -> None:
-        """Update the model for the cancellation of an assigned job or a broadcast.
+        """Update the model when a caller cancels a broadcast, or a job that is already assigned to the executor.
 
-        Child jobs that are not assigned yet finish immediately. The engine must ask the executor to stop all other
-        jobs.
+        The jobs of a broadcast that are not assigned yet finish immediately. For each assigned job, the engine must ask
+        the executor to stop that job.
         """
         job.cancel_requested = True
         if job.state is JobState.BROADCAST:
@@ -335,12 +337,13 @@ class ReplyModel:
         full = len(waiters) >= self._limits.waiters_max_count
         if not full or not isinstance(answer, Refused) or answer.reason is not Refusal.QUEUE_FULL:
             raise InvariantViolation(
-                f"P7: a call that waits for a job got {format_value(answer)}, but only {len(waiters)} calls are waiting"
+                f"P7: a call that waits for a job got the wrong reply {format_value(answer)} while {len(waiters)} "
+                "calls were waiting"
             )
         self._coverage["too many waiters"] += 1
 
     def check(self, answers: dict[Caller, list[Answer]]) -> None:
-        """Check that exactly those callers got a reply in this step whose jobs or queries have finished."""
+        """Check that each caller whose job or query finished in this step got a reply, and that no other caller did."""
         state = self._state
         for caller, owed in state.owed_replies:
             replies = answers.get(caller)
@@ -380,5 +383,5 @@ def _job_of(answer: Answer) -> list[str]:
 
 
 def _may_be_full(stored: int, added: int, limit: int) -> bool:
-    """Return whether a node may refuse more work: the addition would exceed the limit, or the node is nearly full."""
+    """Return whether a node is allowed to refuse new jobs, because it is nearly full or they would exceed `limit`."""
     return stored + added > limit or stored >= limit * (FULL_PERCENT + 1) / 100

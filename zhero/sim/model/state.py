@@ -112,16 +112,16 @@ class ModelState:
         return known is not None and known.state is not JobState.ABSENT
 
     def must_be_known(self, job: JobId, now_ms: int) -> bool:
-        """Return whether the engine must treat another enqueue call with this id as a duplicate."""
+        """Return whether the engine is required to treat another enqueue call with this job id as a duplicate."""
         known = self.jobs.get(job)
         return self.is_present(job) or (
             known is not None and (self.result_is_kept(known, now_ms) or self._id_is_kept(known, now_ms))
         )
 
     def may_be_known(self, job: JobId) -> bool:
-        """Return whether the engine may treat another enqueue call with this id as a duplicate.
+        """Return whether the engine is allowed to treat another enqueue call with this job id as a duplicate.
 
-        The engine forgets expired ids only when its timer fires, so it may remember an id for longer than required.
+        The engine forgets expired ids only when its timer fires, so it can remember an id for longer than required.
         """
         known = self.jobs.get(job)
         if known is None or self.is_present(job):
@@ -130,7 +130,7 @@ class ModelState:
         return age_ms < max(known.result_ttl_ms, TOMBSTONE_MIN_MS) or (known.keyed and age_ms < self._limits.id_ttl_ms)
 
     def result_is_kept(self, job: ModelJob, now_ms: int) -> bool:
-        """Return whether the result must still be stored: it has not expired and cannot have been evicted."""
+        """Return whether the engine must still have the job's result, which cannot have expired or been evicted yet."""
         if now_ms - job.ended_ms >= job.result_ttl_ms:
             return False
         return _count_from(self._ends_ms[job.shard_name], job.ended_ms) <= self._limits.results_max_count
@@ -145,7 +145,7 @@ class ModelState:
         return any(awaited == job for awaited, _ in self.waiters.values())
 
     def ended_answer(self, job: ModelJob) -> JobResult:
-        """Return the reply that callers who wait for this finished job must receive."""
+        """Return the reply that the engine must send to each caller that waits for this finished job."""
         assert job.outcome is not None
         if job.children is None:
             return JobResult(job.job, job.outcome)
@@ -174,7 +174,10 @@ class ModelState:
         self.touched[job.job] = None
 
     def requeue(self, job: ModelJob, not_before_us: int, *, counted: bool) -> None:
-        """Put a job back in the queue. `counted` is true for a retry and false for a snooze."""
+        """Put a job back in the queue.
+
+        `counted` is True if the last run counts against the task's retries, and False if the job was snoozed.
+        """
         job.state, job.started, job.not_before_us = JobState.READY, False, not_before_us
         job.tries += counted
         self.assigned_count -= 1
@@ -204,7 +207,7 @@ class ModelState:
         self.touched[job] = None
 
     def revive(self, job: ModelJob) -> None:
-        """Put a dead letter back in the queue. The job no longer belongs to its broadcast or schedule."""
+        """Put a dead letter back in the queue as an ordinary job, which is not part of a broadcast or schedule."""
         del self.dead[job.job]
         job.state, job.tries, job.parent, job.not_before_us = JobState.READY, 0, NO_JOB, 0
         job.cancel_requested, job.started, job.revived = False, False, True
@@ -212,7 +215,7 @@ class ModelState:
         self._coverage["revived"] += 1
 
     def fan_out(self, job: ModelJob, members: list[Incarnation], skipped: list[Incarnation], now_ms: int) -> None:
-        """Start a broadcast by creating one child job for each member."""
+        """Start a broadcast, which creates one job for each member."""
         job.state, job.children = JobState.BROADCAST, dict.fromkeys(skipped, _SKIPPED)
         self.touched[job.job] = None
         for member in members:
@@ -224,7 +227,7 @@ class ModelState:
         self._finish_if_complete(job, now_ms)
 
     def set_incarnation(self, incarnation: Incarnation) -> None:
-        """Assign the unfinished child jobs of all broadcasts to the new incarnation of a node that has rejoined."""
+        """Move the node's unfinished broadcast jobs to its new incarnation after the node has rejoined the cluster."""
         for job in self.live.values():
             job.open_children = dict.fromkeys(job.open_children, incarnation)
 

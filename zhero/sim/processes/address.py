@@ -14,7 +14,7 @@ from .node import SimNode
 
 @dataclass(slots=True)
 class SimAddress:
-    """One network address, and the processes that run at it one after another.
+    """One simulated network address. Several processes can use the same address, one after another.
 
     Attributes:
         name: The name of the address and of its nodes, such as "web-1".

@@ -1,4 +1,7 @@
-"""The timer that calls a simulated engine's `tick` at its deadline, or occasionally a little early, late or twice."""
+"""The timer that calls a simulated engine's `tick` method when the engine's deadline is due.
+
+To test the engine, the timer sometimes fires a little early, a little late, or twice.
+"""
 
 from __future__ import annotations
 

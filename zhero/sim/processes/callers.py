@@ -100,7 +100,7 @@ class SimLocalCaller:
         return self._ids
 
     def on_reply(self, ref: int, answer: Answer) -> None:
-        """Record the reply to a call, and sometimes await one of the accepted jobs."""
+        """Record the reply to a call. If the reply accepts jobs, sometimes wait for the result of one of those jobs."""
         call = self._pending.pop(ref, None)
         if call is None:
             return  # the call was abandoned just before the reply arrived
@@ -205,7 +205,10 @@ class SimClient:
             self._channel = None
 
     def _forget_peer(self) -> None:
-        """Forget which node is at the endpoint, because it may have exited. Later frames name no receiver."""
+        """Forget the identity of the connected node, because that node may have exited.
+
+        Later frames are then addressed to any node that listens at the endpoint.
+        """
         self._peer = None
 
     def _send(self, messages: list[Message]) -> None:
@@ -215,10 +218,11 @@ class SimClient:
             )
 
     def _may_send(self, message: Message) -> bool:
-        """Return whether this message may be sent to the node that the client is connected to.
+        """Return whether the client is allowed to send this message to the node that it is connected to.
 
-        An enqueue call is sent only to a node whose identity is known. It is never repeated to a different node, which
-        might not know yet whether the jobs exist. A real client raises `NotReached` in that case.
+        The client sends an enqueue call only to a node whose identity it knows. It never repeats that call to a
+        different node, because that node might not know yet whether the jobs exist. A real client raises `NotReached`
+        in that case.
         """
         if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
             return True

@@ -19,7 +19,10 @@ from ..workload import SimTask
 CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
 RunCallback = Callable[[Run, RunReport | None], None]
-"""A callback for when a job starts or finishes running. Its second argument is None at first, and then the report."""
+"""A callback that is called when a job starts running, and again when the job finishes.
+
+Its second argument is None for the start, and the executor's report for the finish.
+"""
 
 
 class SimExecutor:
@@ -72,12 +75,15 @@ class SimExecutor:
         self._fill_slots()
 
     def stop_starting(self) -> None:
-        """Drop the queued jobs. This node has left the cluster, so they will run elsewhere."""
+        """Drop the jobs that have not started. This node has left the cluster, so other nodes will run them."""
         self._queued.clear()
         self.unreported = {report.job for report in self._finished}
 
     def stop(self, job: JobId, *, requeue: bool = False) -> bool:
-        """Stop a job, and return False if it cannot be interrupted. In both cases it is later reported as finished."""
+        """Try to stop a job. Return False if the job cannot be interrupted.
+
+        In both cases, the executor later reports the job as finished.
+        """
         for run in self._queued:
             if run.job == job:
                 self._queued.remove(run)
@@ -102,13 +108,13 @@ class SimExecutor:
         return run is not None and not self._sim_tasks[run.header.task].stoppable
 
     def resize(self, slots: int) -> None:
-        """Change the number of slots, as when a job releases its slot to await another job."""
+        """Change the number of worker slots. A real executor gains a slot while one of its jobs awaits another job."""
         self.slots = slots
         self._fill_slots()
         self._wake()
 
     def report_again(self, *reports: RunReport) -> None:
-        """Queue reports of finished jobs for the engine. They are typically duplicates of earlier reports."""
+        """Queue the given reports of finished jobs for the engine. Tests typically use this to repeat a report."""
         self._finished.extend(reports)
         self._wake()
 

@@ -115,7 +115,7 @@ class SimLoop:
 
     @property
     def appears_dead(self) -> bool:
-        """Whether peers may declare the node dead: it is suspended, or its event loop has been blocked for too long."""
+        """Whether the process is suspended or has been blocked for so long that peers are right to declare it dead."""
         return self.is_paused or (self.is_blocked and self._simulation.now_us - self.last_run_at_us >= _STUCK_US)
 
     def ran_between(self, from_us: int, until_us: int) -> bool:

@@ -66,12 +66,15 @@ from .observed import ObservedState
 from .sockets import SimSockets
 
 STEPS_MAX_COUNT = 400_000
-"""The maximum number of calls into the engines in one simulation. More calls mean that the nodes never become idle."""
+"""The maximum number of calls into the engines of all nodes in one simulation.
+
+A simulation that needs more calls fails, because its nodes apparently never become idle.
+"""
 _EXIT_DELAY_MAX_US = 300_000
 _CHECK_EVERY = 16
 _MORE_SHARE = 0.25
 _DISK_FAILURE_CALL_REF = -1
-"""The reference number of the `Leave` call with which a node shuts itself down when its disk has failed."""
+"""The id of the `Leave` call that a node sends to its own engine in order to shut down after a disk failure."""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
 
 
@@ -237,7 +240,8 @@ class SimNode:
             nonlocal last
             if self._step is None or number != last + 1:
                 raise InvariantViolation(
-                    f"shard {log.name} unexpectedly appended log entry {number} after {last}, in step {self._step}"
+                    f"shard {log.name} appended a log entry out of order or outside a simulation step: entry {number} "
+                    f"follows entry {last} (step: {self._step})"
                 )
             last = number
             self._step.entries.append((log.name, entry))
@@ -297,7 +301,7 @@ class SimNode:
         return self.clock.now_ms() if wall_ms is None else wall_ms
 
     def _sync_wall_clock(self) -> None:
-        """Report the difference between the wall clock and the engine's clock to the engine, if it has changed."""
+        """Notify the engine if the offset between the wall clock and the engine's own clock has changed."""
         wall_ms = self._simulation.wall_clock_ms(self.address)
         if wall_ms is not None and abs(wall_ms - self.clock.now_ms() - self._wall_offset_ms) >= WALL_CLOCK_STEP_MS:
             self._wall_offset_ms = wall_offset_ms = wall_ms - self.clock.now_ms()
@@ -330,12 +334,18 @@ class SimNode:
         self._submit_input("give_up", ref, action)
 
     def receive(self, frame: Frame) -> None:
-        """Pass an incoming frame to the engine. Sometimes indicate that more frames follow, to exercise batching."""
+        """Pass an incoming frame to the engine.
+
+        To test the engine's batching, this method sometimes indicates that more frames will follow.
+        """
         more = bool(frame.reliable) and not frame.messages and self._simulation.rng.random() < _MORE_SHARE
         self._submit_input("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
     def receive_heartbeat(self, frame: Frame) -> None:
-        """Pass an incoming heartbeat to the engine. While the event loop is stalled, queue a limited number of them."""
+        """Pass an incoming heartbeat to the engine, or queue the heartbeat if the event loop is stalled.
+
+        The size of that queue is limited.
+        """
         if self.loop.is_running:
             more = self._simulation.rng.random() < _MORE_SHARE
             self._run_step("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
@@ -367,7 +377,7 @@ class SimNode:
         self.loop.wake_up()
 
     def crash(self, effects_count: int | None = None) -> None:
-        """Kill the process now or, if `effects_count` is given, after it has executed that many more effects."""
+        """Kill the process, either now or after it has executed `effects_count` more effects of its engine."""
         if effects_count is None:
             self.exit(killed=True)
         else:
@@ -393,7 +403,7 @@ class SimNode:
 
     @property
     def heartbeat_interval_us(self) -> int:
-        """The interval between heartbeats in simulation time, which allows for the drift of the node's clock."""
+        """The time between two heartbeats, measured in simulation time instead of on the node's drifting clock."""
         return self.engine.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
@@ -415,9 +425,9 @@ class SimNode:
             self._simulation.call_later(delay_us, lambda: self.loop.submit(self._report_to_engine))
 
     def _report_to_engine(self) -> None:
-        """Let the engine do its pending work.
+        """Let the engine do its pending work, and then report the executor's state to the engine.
 
-        Then report the started jobs, finished jobs and executor capacity to it.
+        The report covers the jobs that have started, the jobs that have finished, and the executor's capacity.
         """
         self._report_is_due = False
         if self.engine.has_more:
@@ -437,10 +447,10 @@ class SimNode:
             )
 
     def _tick(self) -> None:
-        """Let the engine process its timeouts, and repeat while its next deadline is already due.
+        """Let the engine process its timeouts. Repeat this until the engine's next deadline is in the future.
 
-        Three repetitions must be enough. In the worst case a node restarts alone and recovers its own shard, then the
-        replicas of other shards, and then the jobs that are due.
+        Three calls must be enough. The worst case is a node that restarts alone: it first recovers its own shard, then
+        the replicas of other shards, and then the jobs that are due.
         """
         deadline_ms: int | None = None
         self._sync_wall_clock()
@@ -449,7 +459,9 @@ class SimNode:
             deadline_ms = self.engine.deadline_ms()
             if deadline_ms is None or deadline_ms > self.clock.now_ms() or self.has_exited:
                 return
-        raise InvariantViolation(f"the engine's deadline is still in the past after three ticks: {deadline_ms}")
+        raise InvariantViolation(
+            f"the engine's next deadline ({deadline_ms}) is still in the past after three calls of `tick`"
+        )
 
     # --- one input ------------------------------------------------------------------------------------------------
 
@@ -460,7 +472,7 @@ class SimNode:
         action: Callable[[int], list[Effect]],
         calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
-        """Submit a call into the engine to the simulated event loop, which delays the call while it is stalled."""
+        """Schedule a call into the engine on the simulated event loop. If the loop is stalled, the call waits."""
         self.loop.submit(lambda: self._run_step(method, argument, action, calls))
 
     def _run_step(
@@ -530,7 +542,7 @@ class SimNode:
         return calls
 
     def _defer_enqueues(self, step: TraceStep) -> None:
-        """Move the enqueue calls that arrive before the node has joined the cluster to a later `TraceStep`.
+        """Postpone the checking of enqueue calls that arrive before the node has joined the cluster.
 
         The model expects these calls in the step in which the node joins or starts to leave.
         """
@@ -544,7 +556,10 @@ class SimNode:
         self._deferred_calls = []
 
     def _run_checkers(self, step: TraceStep) -> None:
-        """Run the checkers on one engine call. The per-node checkers skip most network events that involve no job."""
+        """Run the checkers on one call into the engine.
+
+        If the call is a network event that involves no job, the checkers for a single node are usually skipped.
+        """
         if step.method not in _NETWORK_INPUTS or step.is_about_jobs:
             for checker in self.checkers:
                 checker.after_step(step)

@@ -67,9 +67,9 @@ class SimSockets:
             )
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Close the connection to a member.
+        """Close the connection to a member, and unsubscribe from that member's heartbeats.
 
-        Unsubscribe from its heartbeats, unless another member has that endpoint.
+        The subscription stays open if another member has the same heartbeat endpoint.
         """
         member = self._members.pop(incarnation, None)
         if member is None:
