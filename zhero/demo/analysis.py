@@ -25,14 +25,20 @@ from typing import TypedDict
 
 SOURCES_MAX_COUNT = 1_800
 MOST_BRANCHING_COUNT = 10
-"""The number of functions in the ranking by branch count. Each file reports this many, so the ranking is exact."""
+"""The number of functions in the list of the functions with the most branches.
+
+The result for each file contains this many functions too, so that the merged list is exact.
+"""
 
 SKIPPED_FOLDERS = frozenset(("site-packages", "dist-packages", "__pycache__"))
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _BRANCH_NODES = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.IfExp, ast.ExceptHandler, ast.match_case)
 _LEAVES = (ast.Name, ast.Constant, ast.expr_context, ast.operator, ast.cmpop)
-"""AST node types that the analysis skips, since they contain nothing to count. Over half of all nodes have them."""
+"""The AST node types that the analysis skips, because they contain nothing to count.
+
+More than half of all AST nodes have one of these types.
+"""
 
 
 class FileCounts(TypedDict):

@@ -22,7 +22,7 @@ from .run_log import DELAYED, PERIODIC, STARTED, LoggedRun, RunLogEntry, collect
 NAMED_MAX_COUNT = 5
 """The maximum number of files that a problem message names."""
 DELAYED_JOB_LABEL = "the delayed job"
-"""The text that stands for the delayed job in messages that otherwise identify jobs by their file."""
+"""The name of the demo's delayed job in messages. All other jobs are named after the file that they analyze."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class DemoEvaluation:
 
     @property
     def counts_line(self) -> str:
-        """The demo's second-to-last output line, which gives the job counts in a form that scripts can read.
+        """The output line that gives the job counts in a format for scripts. It is the demo's second-to-last line.
 
         `running` and `untold` (finished but unreported) are summed over all killed nodes. Their sum is an upper bound
         for `repeated`.
@@ -98,7 +98,7 @@ class DemoEvaluation:
 
     @property
     def result_line(self) -> str:
-        """The demo's last output line, which gives the overall result in a form that scripts can read."""
+        """The output line that gives the overall result in a format for scripts. It is the demo's last line."""
         return f"lost={self.lost} equal={'yes' if self.equal else 'no'} nodes={self.nodes} killed={self.killed}"
 
 
@@ -168,7 +168,7 @@ def evaluate(
 
 
 def _find_unexplained_repeats(ran_on: Mapping[str, Sequence[str]], killed: set[str]) -> list[str]:
-    """Return the files that were analyzed more often than the killing of nodes can explain."""
+    """Return the files that were analyzed again although the node that analyzed them before was not killed."""
     return [path for path, nodes in ran_on.items() if len(nodes) > 1 + sum(node in killed for node in nodes)]
 
 
@@ -182,7 +182,7 @@ def count_runs_by_node(entries: Sequence[RunLogEntry]) -> dict[str, int]:
 
 
 def describe_periodic_runs(entries: Sequence[RunLogEntry]) -> str:
-    """Summarize the occurrences of the periodic task in one line."""
+    """Return one line that summarizes the runs of the demo's periodic task."""
     occurrences = [item for item in entries if item.kind == PERIODIC]
     if not occurrences:
         return "the periodic task never ran"

@@ -38,10 +38,13 @@ from .tasks import DemoMemberInfo, analyse, ring, where_am_i
 
 FIRST_NAMES = ("web-1", "web-2", "web-3")
 WORKERS = 2
-"""The number of workers per node. It lets a kill interrupt several jobs, and still suits a small machine."""
+"""The number of workers per node.
+
+With two workers, killing a node interrupts more than one job, and the demo still runs well on a small machine.
+"""
 FIRST_SHARE = 2 / 3
 FIRST_KILL, SECOND_KILL = 0.25, 0.6
-"""The fractions of all files that must be finished before the first node and the second node are killed."""
+"""The fractions of the files that must be finished before the demo kills its first node and its second node."""
 DELAY_S = 4.0
 """The delay of the demo's delayed job. The job is due after the elected leader has been killed and replaced."""
 
@@ -55,12 +58,12 @@ The three timeouts above are for the first nodes to start, for the cluster to re
 the next file to finish.
 """
 BUSY_S = 2.0
-"""How long the demo waits for a node to start a job. The demo then kills the node, even if it is idle."""
+"""How long the demo waits for a node to start a job before it kills that node anyway."""
 FRESH_S = 0.01
 POLL_EVERY_S = 0.15
 READ_EVERY_S, WATCH_EVERY_S = 0.02, 0.002
 FILE_QUEUES: tuple[QueueName, ...] = ("global", "local", "processing")
-"""The queues that hold the jobs that analyze files. The demo's other jobs are rarely in these queues."""
+"""The queues that hold the file analysis jobs. The demo's other jobs are only rarely in these queues."""
 HEALTHY_POLLS_COUNT = 3
 """The number of consecutive status queries that must find the cluster healthy before the demo continues."""
 CONCURRENT_REQUESTS_COUNT = 64
@@ -150,7 +153,7 @@ class DemoMonitor:
         self._since_s = time.monotonic()
 
     def _choose_node(self) -> DemoNodeProcess:
-        """Choose a node to query, avoiding the nodes that will be killed next and so might never reply.
+        """Choose a node to query. Avoid the nodes that will be killed next, because they might never reply.
 
         Raises:
             ChildProcessError: No node is ready.

@@ -24,7 +24,7 @@ STARTED, FINISHED, PERIODIC, DELAYED = "began", "ended", "round", "rang"
 
 
 class RunLogEntry(NamedTuple):
-    """One line of the run log. `detail` is a file path or an occurrence number."""
+    """One line of the log of job runs. `detail` is the path of a file, or the sequence number of a periodic job."""
 
     kind: str
     node: str

@@ -80,9 +80,9 @@ class DemoSnapshot:
         return member.standing in ("alive", "suspect") and member.name not in self.killed
 
     def _format_state(self, member: MemberView) -> str:
-        """Return a member's state.
+        """Return a member's state as text for the display.
 
-        For a killed node that is not yet declared dead, add the state that its peers see.
+        If the node was killed but its peers have not declared it dead yet, also show the state that the peers see.
         """
         if member.name in self.killed:
             return "killed" if member.standing == "dead" else f"killed (seen {member.standing})"
