@@ -41,7 +41,10 @@ class ParamsFunction(Protocol[C_co]):
 
 
 class ApiParamsFunction(Protocol[C_co]):
-    """The type of a task function with the signature `(api, params)`: the node, and all job arguments as one dict."""
+    """The type of a task function with the signature `(api, params)`.
+
+    `api` receives the node, and `params` receives all job arguments as one dict.
+    """
 
     def __call__(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
@@ -247,7 +250,7 @@ def _instantiate(definition: type[Task]) -> Task:
         return definition()
     except TypeError as error:  # the class's own __init__ requires arguments
         raise TaskInvalid(
-            f"class {definition.__qualname__}: cannot be instantiated without arguments: {error}"
+            f"class {definition.__qualname__}: cannot be instantiated without arguments ({error}); pass an instance"
         ) from error
 
 
@@ -265,7 +268,7 @@ def _from_fields(raw_fields: Mapping[str, Any]) -> Task:
 
 
 def _read_attributes(definition: object) -> dict[str, Any]:
-    """Return those attributes of an object that are task options.
+    """Return the task options that an object defines as attributes.
 
     Other attributes are ignored, but an attribute that looks like a misspelled option raises `TaskInvalid`.
     """

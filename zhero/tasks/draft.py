@@ -28,7 +28,7 @@ def _normalize_names(*fields: str) -> tuple[str, ...]:
     The result is cached, because a program uses the same few sets of names many times.
 
     Raises:
-        ValueError: A field is unknown, or is given in both spellings.
+        ValueError: A field is unknown, or is given twice, as with `run_at` and `runAt`.
     """
     return tuple(options.normalize_names(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
 

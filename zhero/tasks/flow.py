@@ -36,7 +36,7 @@ RunOn = Literal["succeeded", "ended"]
 
 
 class FlowStep:
-    """A step of a workflow. Pass it as an argument to another step, where it is replaced by this step's result.
+    """A step of a workflow. If you pass it as an argument to another step, that step receives this step's result.
 
     Attributes:
         flow: The workflow that contains the step.
@@ -61,7 +61,7 @@ class FlowStep:
         )
 
     def then(self, *steps: Any) -> None:
-        """Make the given steps start only after this step, without passing them its result.
+        """Make the given steps wait until this step has finished. They do not receive the result of this step.
 
         Args:
             *steps: Values returned by `add` or `map` of the same workflow.
@@ -131,7 +131,7 @@ class Flow:
         return f"<Flow {self.name!r}>"
 
     def on(self, node: Channel) -> Self:
-        """Return a copy of the workflow that is enqueued through the given node or client.
+        """Return a copy of the workflow. The copy's `enqueue` method uses the given node or client.
 
         The copy and the original share one list of steps, so a step that is added to either appears in both.
         """
@@ -372,9 +372,10 @@ class Flow:
 
 
 def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
-    """Return the workflow steps that a task argument contains, and whether the argument is a list of steps.
+    """Find the workflow steps in a task argument.
 
-    Return None if the argument is an ordinary value.
+    Returns:
+        The steps, and whether the argument is a list. None if the argument is an ordinary value.
     """
     if isinstance(value, FlowStep):
         return [value], False
@@ -383,7 +384,10 @@ def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
     items = cast("Sequence[object]", value)
     steps = [item for item in items if isinstance(item, FlowStep)]
     if steps and len(steps) < len(items):
-        raise ParamsInvalid(f"{steps[0]!r} is in a list with plain values: a list must hold only steps or only values")
+        raise ParamsInvalid(
+            f"{steps[0]!r} is in a list with plain values, but a list argument must hold only workflow steps or only "
+            "plain values"
+        )
     return (steps, True) if steps else None
 
 

@@ -35,9 +35,10 @@ def function_name(function: object) -> str:
 
 
 def identify_code(function: object) -> tuple[str, str]:
-    """Return the name of the function's source file and a hash of its code. Neither depends on how it was imported.
+    """Return the name of the function's source file, and a hash of the function's code.
 
-    The file name is empty for code that has no file, as in a notebook or with `python -c`.
+    Both values are the same however the function was imported. The file name is empty for code that has no file, as in
+    a notebook or with `python -c`.
     """
     while isinstance(function, partial):
         function = function.func

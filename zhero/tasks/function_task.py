@@ -43,7 +43,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class _FunctionAttribute:
-    """A descriptor that reads the attribute of the same name from the wrapped function."""
+    """A descriptor that forwards an attribute of a task to the attribute with the same name on the task's function."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -75,7 +75,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
     __wrapped__: Callable[..., Any]
 
     _original: Self | None = None
-    """The task from which `options` or `on` made this copy, or None if this is not a copy."""
+    """The original task, if this object is a copy made by `Task.options` or `Task.on`. Otherwise None."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         return object.__new__(cls)
@@ -95,7 +95,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Pickle the task by name, like a function.
 
-        A node that was chosen with `Task.on` cannot be pickled, so the unpickled task is not bound to it.
+        A node cannot be pickled, so the unpickled task forgets the node that was chosen with `Task.on`.
         """
         if self._original is not None:
             return self._with_job_options, (self._original, replace(self._job_options, around=()))
@@ -182,9 +182,9 @@ class _UnboundMethodSignature(Signature):
         self.takes_api = self.takes_dict = False
         owner, _, name = method.rpartition(".")
         self._message = (
-            f"task {task}: {method} is a method and needs an object: create one, as in `obj = {owner}(...)`, and use "
-            f"`obj.{name}` both to enqueue and in the node's list of tasks (for a classmethod, put @zhero.task above "
-            "@classmethod)"
+            f"task {task}: {method} is a method and needs an object. Create one, as in `obj = {owner}(...)`. Then use "
+            f"`obj.{name}` both to enqueue and in the node's list of tasks. For a classmethod, put @zhero.task above "
+            "@classmethod."
         )
 
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:

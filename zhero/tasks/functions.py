@@ -30,7 +30,7 @@ from ..core.lazy_dataclass import dataclass
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _RECEIVERS = frozenset({"self", "cls", "_self", "_cls", "this", "_"})
-"""The names, such as `self` and `cls`, that mark a function as a method if its first parameter has one of them."""
+"""A function is treated as a method if its first parameter has one of these names."""
 
 AnyFunction = Callable[..., Any]
 
@@ -75,7 +75,10 @@ def parameters_of(function: AnyFunction) -> ParameterList:
 
 
 def is_coroutine_function(function: AnyFunction) -> bool:
-    """Return whether a callable is declared or marked as a coroutine function, ignoring any function that it wraps."""
+    """Return whether the callable itself is a coroutine function, or is marked as one.
+
+    Any function that the callable wraps is ignored.
+    """
     call_method = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
     return _is_marked(function) or _is_marked(call_method)
 
@@ -166,7 +169,7 @@ class _DecoratorEffect:
 
     @classmethod
     def read(cls, function: AnyFunction, inner: AnyFunction) -> _DecoratorEffect:
-        """Analyze the source code of `function`, a decorator's wrapper around `inner`."""
+        """Find out how a decorator's wrapper (`function`) changes the arguments that it passes to `inner`."""
         holder = code_of(function)
         code = getattr(holder, "__code__", None)
         if not isinstance(code, CodeType):
@@ -251,7 +254,13 @@ def _string_literals(nodes: list[ast.expr]) -> set[str]:
 def _apply_decorator(
     wrapper_parameters: list[Parameter], decorator: _DecoratorEffect, inner: ParameterList
 ) -> ParameterList:
-    """Return the parameters that callers can pass to a wrapper that forwards its other arguments to `inner`."""
+    """Return the parameters that a decorated function accepts.
+
+    Args:
+        wrapper_parameters: The parameters of the decorator's wrapper function.
+        decorator: The changes that the wrapper makes to the arguments.
+        inner: The parameters of the wrapped function.
+    """
     kinds = {parameter.kind for parameter in wrapper_parameters}
     named = [
         parameter

@@ -16,7 +16,10 @@ from ..runtime.execution.context import INLINE, Context, RunningJob
 
 
 def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:
-    """Call a task's function directly, so that `zhero.current()` describes the call as the first attempt of a job."""
+    """Call a task's function directly, without a queue.
+
+    During the call, `zhero.current()` returns a context that looks like the first attempt of a job.
+    """
     job = IdSource(int.from_bytes(os.urandom(8))).take()
     now_ms = time.time_ns() // 1_000_000
     running = RunningJob(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)

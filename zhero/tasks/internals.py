@@ -40,9 +40,9 @@ from .unique import with_defaults
 def internals(task: TaskInternals) -> TaskInternals:
     """Return the object that holds the internal state of a task.
 
-    A user's subclass of `Task` may define attributes with any name. To avoid conflicts, the state of such a task is
-    stored in a separate `Task` object. A task that was made from a function holds its own state, and is returned
-    itself.
+    A user's subclass of `Task` can define attributes with any name. To avoid name conflicts, the state of such a task
+    is stored in a separate `Task` object. A task that was made from a function holds its own state, so this function
+    returns that task unchanged.
     """
     return task.__zhero__ or task
 
@@ -93,7 +93,7 @@ class TaskInternals:
     def definition(self) -> TaskDefinition:
         """The parsed options of the task.
 
-        The object is shared only with the copies of the task that `Task.options` and `Task.on` make.
+        Each task has its own `TaskDefinition` object. Only copies made by `Task.options` or `Task.on` share it.
         """
         return internals(self)._definition
 
@@ -117,11 +117,10 @@ class TaskInternals:
         return task._signature.params_of(task.name, args, dict(kwargs))
 
     def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Check a dict of arguments against the task's function, and convert the values to types that can be
-        serialized.
+        """Validate a dict of arguments, and convert the values to types that can be serialized.
 
         Raises:
-            ParamsInvalid: The arguments do not match the function.
+            ParamsInvalid: The arguments do not match the task's function.
         """
         task = internals(self)
         task._signature.check(task.name, params)
@@ -129,9 +128,7 @@ class TaskInternals:
         return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Check the arguments of several jobs against the task's function, and convert the values to serializable
-        types.
-        """
+        """Validate the arguments of several jobs, and convert their values to types that can be serialized."""
         task = internals(self)
         return task._signature.dump_batch(task.name, batch)
 
@@ -168,7 +165,7 @@ class TaskInternals:
         return name
 
     def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Check the argument values with which `pause` selects jobs, and convert them to serializable types.
+        """Check the argument values in `pause(where=...)`, and convert them to types that can be serialized.
 
         Raises:
             ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
@@ -182,11 +179,12 @@ class TaskInternals:
         return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
-        """Raise `ParamsInvalid` if any of the arguments is sensitive.
+        """Raise `ParamsInvalid` if the task's `sensitive` option names any of these arguments.
 
         Args:
             params: The arguments to check.
-            shown: The object that would display them, such as "a schedule", for the error message.
+            shown: The thing that would make the arguments visible to operators, such as "a schedule". The error message
+                names it.
         """
         task = internals(self)
         hidden = next((name for name in params if name in task._definition.spec.sensitive), None)
@@ -207,12 +205,15 @@ class TaskInternals:
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Parse the command-line values in `texts` by their annotated types, and add them to a copy of `params`."""
+        """Parse the command-line arguments in `texts`, and return a copy of `params` that includes them.
+
+        Each text is parsed as the type in its parameter's annotation.
+        """
         task = internals(self)
         return task._signature.read_typed(task.name, params, texts)
 
     def typed(self, jobs: list[Job[Any]]) -> list[Job[Any]]:
-        """Make the job handles convert their results to the function's return type, and return the handles."""
+        """Configure each job handle to convert its result to the return type of the task's function. Return `jobs`."""
         load = internals(self)._signature.adapter.result_loader()
         if load is not None:
             for job in jobs:
@@ -258,7 +259,10 @@ class TaskInternals:
         return task._definition is other._definition and task._function == other._function
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state to pickle: instance attributes and job options. The rest is rebuilt from the class."""
+        """Return the state to pickle, which is the instance attributes and the job options.
+
+        All other state is rebuilt from the class when the task is unpickled.
+        """
         attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
         return {**attributes, "__zhero__": internals(self)._job_options}
 
@@ -355,17 +359,17 @@ class TaskInternals:
         if executor == "process":
             if self._signature.takes_api:
                 raise TaskInvalid(
-                    f"{label}: a child process has no node, so the function cannot take the parameter `api`, which "
-                    "receives the node"
+                    f"{label}: the function cannot take the parameter `api` (the node), because a child process has "
+                    "no node; remove `api`, or use another executor"
                 )
             if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
                 raise TaskInvalid(
-                    f"{label}: a child process must import the task: define it at the top level of a module"
+                    f"{label}: a child process must import the task but cannot; define it at the top level of a module"
                 )
         return executor
 
     def _attach(self, instance: TaskInternals) -> None:
-        """Make this object hold the internal state of `instance`, which is an instance of a user's `Task` subclass.
+        """Store the internal state of `instance` in this object. `instance` belongs to a user's subclass of `Task`.
 
         Also replace the instance's `run` method with a version that checks and copies its arguments first.
         """
@@ -422,7 +426,7 @@ class TaskInternals:
         return self._hub or default_node(f"task {self.name}", BIND_HINT)
 
     def _source(self) -> TaskSource:
-        """Return the module and attribute from which a child process imports this task."""
+        """Return the module name and attribute name that a child process uses to import this task."""
         module = sys.modules.get(self._declaration.__module__)
         task = self if self._instance is None else self._instance
         names = [name for name, value in vars(module).items() if value is task] if module is not None else []
@@ -438,15 +442,15 @@ class TaskInternals:
             names = [self._declaration.__qualname__]
         if not names and is_bound_method:
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the task "
-                f"at the top level of {self._declaration.__module__}, as in `{self.name} = "
+                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the "
+                f"task at the top level of {self._declaration.__module__}, as in `{self.name} = "
                 f"obj.{self._declaration.__name__}`"
             )
         if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, not this "
-                "task, and would call it incorrectly because it "
-                "takes `params`; decorate the function with @zhero.task, or give it named parameters"
+                f"task {self.name}: executor='process': a child process can import only the plain function, not "
+                "this task. It would therefore pass `params` incorrectly; decorate the function with @zhero.task, or "
+                "give it named parameters"
             )
         if (
             not names
@@ -454,9 +458,9 @@ class TaskInternals:
             and not isinstance(self._declaration, type)
         ):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, not this "
-                "task, so it would ignore "
-                "`retry_on`, `discard_on` and `middleware`; decorate the function with @zhero.task"
+                f"task {self.name}: executor='process': a child process can import only the plain function, not "
+                "this task. It would therefore ignore `retry_on`, `discard_on` and `middleware`; decorate the "
+                "function with @zhero.task"
             )
         attribute = names[0] if names else self._declaration.__qualname__
         return TaskSource(self._declaration.__module__, getattr(module, "__file__", None), attribute, self.name)

@@ -57,7 +57,7 @@ FOLLOW_POLL_S = 0.3
 
 
 class Channel(ABC):
-    """The interface through which this process sends calls to the cluster. `Node` and `Client` implement it."""
+    """The interface that this process uses to send calls to the cluster. `Node` and `Client` implement it."""
 
     payload_max_bytes: int = Limits().payload_max_bytes
     """The maximum size of one job's encoded arguments."""
@@ -85,7 +85,7 @@ class Channel(ABC):
         ...
 
     def renew_ids(self) -> None:
-        """Restart the job ids at a random value, so that a forked child and its parent get different ids."""
+        """Reseed the generator of job ids, so that a forked child process and its parent generate different ids."""
         first = IdSource(int.from_bytes(os.urandom(8))).take()
         self.ids = cast("Iterator[JobId]", itertools.count(first))  # `next` on a count is atomic, so no lock is needed.
 
@@ -101,7 +101,7 @@ class Channel(ABC):
         return nullcontext()
 
     def waiting_sync(self) -> AbstractContextManager[None]:
-        """Return a context manager that releases the current job's worker slot while it blocks on another job."""
+        """Return a context manager that frees the current job's worker slot while that job blocks on another job."""
         return nullcontext()
 
     def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
@@ -109,9 +109,9 @@ class Channel(ABC):
         return future.result(timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine that uses this node or client, and return its result.
+        """Run a coroutine that uses this node or client, block until it has finished, and return its result.
 
-        Call this in a thread with no event loop.
+        Call this method only in a thread that has no running event loop.
         """
         loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
         try:
@@ -124,7 +124,10 @@ class Channel(ABC):
         return time.time_ns() / 1_000_000
 
     def time_of_day_ms(self) -> int:
-        """Return the time that schedules use, in milliseconds since the Unix epoch. A `TestNode` can advance it."""
+        """Return the current time for schedules, in milliseconds since the Unix epoch.
+
+        In a test, `TestNode.advance` moves this time forward.
+        """
         return int(self.wall_ms())
 
 
@@ -164,7 +167,7 @@ class JobOptions:
 
     @property
     def task_defaults(self) -> JobOptions:
-        """A copy of these options without the per-job options, such as those that `Task.options` sets."""
+        """A copy that keeps only the options of the task itself, and omits options for one job, such as its delay."""
         per_job = (
             self.run_in_ms,
             self.run_at_ms,
@@ -210,10 +213,10 @@ class JobOptions:
         return result
 
     def delay_ms(self, wall_ms: float) -> int:
-        """Return the delay until the job may start, or 0 if it may start immediately.
+        """Return how many milliseconds the job must wait before it starts, or 0 if it can start immediately.
 
-        `run_at` is converted on the caller's clock, because the clocks of other hosts may differ. The delay is rounded
-        up, so that a job never starts early.
+        The caller converts `run_at` to a delay with its own clock, because the clocks of other hosts can differ. The
+        delay is rounded up, so that a job never starts early.
 
         Raises:
             ParamsInvalid: `run_at` is more than ten years away, or does not appear to be in milliseconds.
@@ -347,7 +350,7 @@ async def enqueue_all(
 async def enqueue_from_shell(
     channel: Channel, task: str, params: Mapping[str, Any], texts: dict[str, str], job_options: JobOptions
 ) -> Job[Any]:
-    """Enqueue one job for the command line or the dashboard.
+    """Enqueue one job that a user has submitted through the command line or the dashboard.
 
     `params` holds arguments that are already parsed. `texts` holds arguments as raw text, which the node parses.
     """

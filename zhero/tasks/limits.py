@@ -28,7 +28,7 @@ from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
 TAKE_TASK_PREFIX = "take "
-"""The name prefix of the internal tasks that implement `Limit.take`. The name of the limit follows the prefix."""
+"""The prefix of the names of the internal tasks that implement `Limit.take`, as in "take stripe"."""
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 ALL_TASKS = "all tasks ()"
 """The name of the limit that the node setting `max_running` creates."""
@@ -43,7 +43,7 @@ _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
 class PermitSource(Protocol):
-    """The interface through which `Limit.take` waits for a limit. Each node provides one; see `NodePermitSource`."""
+    """The interface that `Limit.take` uses to wait until a limit allows a job. `NodePermitSource` implements it."""
 
     async def take(self, cost: int) -> None: ...
     def take_sync(self, cost: int, timeout: float | None) -> None: ...
@@ -146,7 +146,7 @@ class Limit:
             raise ParamsInvalid(f"cost={cost!r}: expected an integer of at least 1")
         if self.starts is None:
             raise NotBound(
-                f"{self}: no node in this process has a task with this limit: add it to a task (`limits=[...]`)"
+                f"{self}: no node in this process has a task with this limit; add the limit to a task (`limits=[...]`)"
             )
         return self.starts
 
@@ -290,8 +290,8 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
         except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
             if is_final and isinstance(hint, str) and "Limit(" in hint:
                 raise TaskInvalid(
-                    f"task {spec.name}: the annotation of {name} cannot be evaluated, so the limit in it cannot be "
-                    f"read: {hint}"
+                    f"task {spec.name}: the annotation of {name} cannot be evaluated, so its `zhero.Limit` cannot be "
+                    f"read; the annotation is {hint}"
                 ) from None
             continue
         found = [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Limit)]
@@ -327,10 +327,9 @@ def _encode_default(name: str, signature: Signature) -> bytes:
 
 
 def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
-    """Return a copy of the task description that also has the cluster-wide concurrency limit `max_running`.
+    """Return a copy of the task description with one more limit: the cluster-wide setting `max_running`.
 
-    `running` is the value of that node setting. If it is 0, there is no limit, and the description is returned
-    unchanged.
+    `running` is the value of that setting. If `running` is 0, there is no limit, and `spec` is returned unchanged.
     """
     # Internal tasks are exempt from the limit. For example, a workflow's own job would otherwise use up the limit while
     # it waits, and its steps could not run.

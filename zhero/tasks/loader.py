@@ -91,7 +91,7 @@ def _is_collection(source: object) -> TypeGuard[Iterable[object]]:
 
 
 def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
-    """Return the tasks without duplicates. A copy made by `Task.options` or `Task.on` counts as the same task."""
+    """Return each task only once. A task and its copies from `Task.options` or `Task.on` count as one task."""
     first: dict[str, _FoundTask] = {}
     for entry in found:
         known = first.setdefault(entry.task.name, entry)
@@ -167,7 +167,7 @@ def _report_as_invalid(file: Path) -> Generator[None]:
 
 
 def _module_names(file: Path) -> Iterator[str]:
-    """Yield the names under which the file could be imported: one for each `sys.path` entry that contains it."""
+    """Yield each module name that could import the file. Each `sys.path` entry that contains the file gives one."""
     module = file.parent if file.name == "__init__.py" else file.with_suffix("")
     for entry in sys.path:
         root = Path(entry or os.curdir).resolve()
@@ -235,7 +235,10 @@ def _execute(name: str, file: Path) -> ModuleType:
 
 
 def _register_module(name: str, module: ModuleType | None) -> None:
-    """Store a module as `name` in `sys.modules` and in its parent package. If `module` is None, remove the name."""
+    """Store a module in `sys.modules` under `name`, and as an attribute of its parent package.
+
+    If `module` is None, remove `name` from `sys.modules` instead.
+    """
     package, _, last = name.rpartition(".")
     if module is None:
         sys.modules.pop(name, None)
@@ -256,7 +259,7 @@ def _tasks_in_file(file: Path, module: ModuleType) -> Iterator[_FoundTask]:
 
 
 def _tasks_in_module(module: ModuleType, location: str) -> Iterator[_FoundTask]:
-    """Yield the tasks of a module that the user passed to a node, including tasks that the module imports."""
+    """Yield all tasks in a module that the user passed to a node. This includes tasks that the module imports."""
     try:
         for value in _candidates(module):
             if isinstance(value, Task) or _is_defined_in(module, value):

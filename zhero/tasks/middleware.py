@@ -170,7 +170,10 @@ def parse_hub_middleware(value: Iterable[MiddlewareLike]) -> tuple[MiddlewareLik
 
 
 def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
-    """Return a function that runs `call` inside the `run` hook of each middleware, the first one outermost."""
+    """Return a function that runs `call` inside the context manager of each middleware.
+
+    The first middleware is the outermost.
+    """
     factories = [item.run if isinstance(item, Middleware) else item for item in middleware if _has_hook(item, "run")]
     if not factories:
         return call
@@ -210,9 +213,9 @@ def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware
 
 @contextmanager
 def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
-    """Enter the `enqueue` hook of each middleware, and store the job headers that the hooks set in `call`.
+    """Enter the `enqueue` context manager of each middleware, and copy the headers that they set into `call`.
 
-    The first middleware is outermost.
+    The first middleware is the outermost.
 
     Raises:
         ParamsInvalid: A header is not a string, or the headers are too large.

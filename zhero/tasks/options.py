@@ -45,19 +45,19 @@ _log = LOG
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TYPO_SIMILARITY = 0.75
-"""How similar (0 to 1) an attribute's name must be to the name of a task option to count as a misspelling of it."""
+"""The similarity (0 to 1) from which an attribute name is treated as a misspelled task option."""
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
 """Values of `frequency` that are rejected, because the user almost certainly meant seconds and not milliseconds.
 
 For example, 60, 3600 and 86400 are a minute, an hour and a day in seconds.
 """
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
-"""Values of `frequency` that cause a warning but no error, because the user may have meant seconds or milliseconds."""
+"""Values of `frequency` that cause only a warning, because the user could mean either seconds or milliseconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
-"""The option to suggest for certain misspellings, where the option with the most similar spelling would be wrong."""
+"""Fixed "did you mean" suggestions for misspelled options, where the most similar option name would be wrong."""
 _NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
-"""Task options that are never suggested as the correction for an attribute of a task class.
+"""Task options that a "did you mean" hint never suggests for an unknown attribute of a task class.
 
 Their names resemble ordinary attribute names: for example, an attribute `retry` need not be a misspelled `retry_on`.
 """
@@ -147,7 +147,7 @@ def _seconds_hint(seconds: int) -> str:
 
 
 def wait_ms(value: object) -> int:
-    """Convert `run_in` to milliseconds, and suggest `run_at` in the error if the value looks like a timestamp."""
+    """Convert the option `run_in` to milliseconds. If the value looks like a timestamp, the error suggests `run_at`."""
     try:
         return duration_ms(value)
     except ValueError as error:
@@ -322,7 +322,7 @@ def _max_late_ms(value: object) -> int:
         return 0
     late_ms = duration_ms(value)
     if not late_ms:
-        raise ValueError("the duration must be more than 0, or None to start a missed run however late it is")
+        raise ValueError("the duration must be more than 0; use None if a missed run should always start")
     return late_ms
 
 
@@ -422,7 +422,7 @@ def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: st
 
 
 def suggest_option(word: str) -> str | None:
-    """Return the task option that the user probably meant when writing the attribute name `word`, or None."""
+    """Return the task option of which the attribute name `word` is probably a misspelling, or None."""
     canonical = canonical_name(word)
     if canonical in NAMES:
         return canonical if canonical != word else None

@@ -23,7 +23,7 @@ _log = LOG
 
 @runtime_checkable
 class HasTasks(Protocol):
-    """The part of `Node` that lists and replaces its tasks."""
+    """The interface for listing and replacing the tasks of a node. `Node` implements it."""
 
     @property
     def tasks(self) -> dict[str, Task]: ...

@@ -1,4 +1,4 @@
-"""The list of nodes that are running in this process, and the choice of a node for tasks that are not bound to one."""
+"""Tracks the nodes that run in this process, and chooses a node for a task that has not been given one."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ _PARSERS: dict[type, Callable[[str], Any]] = {
     bytes: str.encode,
     str: str,
 }
-"""The function that parses command-line text, for each type.
+"""For each supported type, the function that parses a command-line argument as a value of that type.
 
 For a union of types, the first parser that succeeds is used, so the parsers that accept the most texts come last.
 """
@@ -81,7 +81,10 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
 
 
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether an annotation excludes `str`, and allows only types that `parse_as` can parse from a string."""
+    """Return whether a string argument must be parsed to match the annotation `hint`.
+
+    That is true if the annotation does not allow `str`, and `parse_as` supports each type that it allows.
+    """
     return all(
         kind is not None and kind is not str and (kind in _PARSERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)

@@ -93,7 +93,8 @@ class Signature:
                     "return or raise instead of using a callback" if extra == "next" else "read the value from `params`"
                 )
                 raise ValueError(
-                    f"all arguments are passed in the dict `params`, so {extra} would never be passed; {hint}"
+                    f"all arguments are passed in the dict `params`, so the parameter {extra} would never be "
+                    f"passed; {hint}"
                 )
             self._unreachable = {parameter.name for parameter in parameters}
             parameters = []
@@ -131,7 +132,7 @@ class Signature:
         )
 
     def describe_unknown(self, names: Sequence[str]) -> str | None:
-        """Return an error message for the first name that the function does not accept, or None if it accepts all."""
+        """Return an error message for the first of `names` that is not a parameter of the function, or else None."""
         for name in names:
             if name not in self._names and not self._takes_any:
                 suggestion = closest_match(name, self._names)
@@ -182,9 +183,10 @@ class Signature:
         return next(iter(self._positional), "")
 
     def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Parse the command-line values in `texts` by their parameters' annotations, and add them to a copy of `given`.
+        """Return a copy of `given` that also contains the command-line arguments in `texts`.
 
-        JSON has no dates or decimals, so a string in `given` is also parsed if its annotation does not allow strings.
+        Each text is parsed as the type in its parameter's annotation. A string in `given` is parsed too if its
+        annotation does not allow strings, because JSON has no dates or decimals.
 
         Raises:
             ParamsInvalid: A text cannot be parsed as its annotated type.
@@ -205,7 +207,7 @@ class Signature:
         return params
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the job's arguments for a call that passes the whole dict as the keyword argument `params`."""
+        """Return the job's arguments for a call of the form `enqueue(params={...})`."""
         wrong = next((name for name in kwargs if name in self._unreachable), None)
         if wrong is not None:
             raise ParamsInvalid(
@@ -294,9 +296,10 @@ class Signature:
         return lambda params: function(**params)
 
     def _pop_positional(self, params: dict[str, Any]) -> list[Any]:
-        """Remove from `params` the arguments that can be passed by position, and return them in order.
+        """Remove the positional arguments from `params`, and return them in order.
 
-        The list ends at the first parameter that has no argument, unless there are values for `*args`.
+        The list ends at the first parameter that has no value in `params`. But if there are values for `*args`, default
+        values fill the gaps.
         """
         rest = params.pop(self._var_positional, ())
         positional: list[Any] = []

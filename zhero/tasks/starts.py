@@ -32,7 +32,9 @@ class NodePermitSource:
     def _channel(self) -> Channel:
         node = self._node()
         if node is None:
-            raise NotBound(f"limit {self._limit!r}: the node that had a task with this limit no longer exists")
+            raise NotBound(
+                f"limit {self._limit!r} is unusable: the node that had a task with this limit no longer exists"
+            )
         return node
 
     async def take(self, cost: int) -> None:
@@ -49,7 +51,7 @@ class NodePermitSource:
 
 
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
-    """Return the internal tasks that implement `Limit.take`, by name: one for each named limit of the given tasks."""
+    """Return a dict of the internal tasks that implement `Limit.take`: one task for each named limit in `tasks`."""
     return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for owner in tasks for limit in owner.limits}
 
 

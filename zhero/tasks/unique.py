@@ -16,10 +16,10 @@ from ..errors import ParamsInvalid
 from .signature import Signature
 
 DEFAULT_MAX_BYTES = 1000
-"""The maximum encoded size of a parameter's default value that is used when jobs are compared for duplicates.
+"""The maximum encoded size of a default argument value that deduplication takes into account.
 
-Normally, a job that passes a default value explicitly is a duplicate of a job that omits the argument. That does not
-hold for a default value that is larger than this limit.
+Normally, a job that passes a default value explicitly is a duplicate of a job that omits the argument. If the default
+value is larger than this limit, the two jobs are not duplicates.
 """
 
 
