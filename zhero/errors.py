@@ -46,7 +46,7 @@ class NodeError(ZheroError):
 
 
 class NotBound(NodeError):
-    """A task cannot tell through which node to enqueue, because this process runs no node or several nodes.
+    """A job cannot be enqueued because it is unclear which node to use: this process runs none, or several.
 
     Start a node, or choose one with `Task.on`.
     """
@@ -73,7 +73,7 @@ class DataDirInvalid(NodeError):
 
 
 class RuntimeDirInvalid(NodeError):
-    """The runtime directory, in which this user's nodes discover one another, cannot be used."""
+    """The runtime directory cannot be used. Nodes of the same user need that directory to discover one another."""
 
 
 class ClusterError(ZheroError):
@@ -227,4 +227,4 @@ class TooMany(Snooze):
 
 
 class Discard(Signal):
-    """A signal to stop retrying the job. It becomes a dead letter, regardless of the task's `retries`."""
+    """A signal to stop retrying the job. The job becomes a dead letter, even if it has retries left."""

@@ -50,7 +50,7 @@ Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
 POLL_S = 0.5
-"""The interval at which the events route polls a job."""
+"""The interval at which the route `GET /{id}/events` polls the state of a job."""
 RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
@@ -60,7 +60,7 @@ INSTALL_FOLDERS = {"site-packages", "dist-packages"}
 Their contents are not the project's own code, even if the virtual environment is inside the project.
 """
 _ROUTE_EXIT_STACK = "fastapi_function_astack"
-"""The private key under which FastAPI stores a route's exit stack in the ASGI scope.
+"""The private key of the ASGI scope dict that holds FastAPI's `AsyncExitStack` for the current route.
 
 FastAPI closes this stack after the route returns, for `Depends(scope="function")`. This module uses the key directly,
 because declaring that scope would make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`.
@@ -198,13 +198,13 @@ def _function_to_task(function: Callable[..., Any]) -> Task:
         raise ParamsInvalid(f"{name} cannot be imported by other processes: pass a module-level function")
     if not isinstance(function, FunctionType) or not _is_project_module(name.partition(":")[0]):
         raise ParamsInvalid(
-            f"{name} is not a function of this application's modules: define a function there that calls it, and pass "
+            f"{name} is not a function of this application's modules; wrap it in a function of your own, and pass "
             "that function"
         )
     if _resolve(function) is not function:  # Workers import the function by name, so they would skip a wrapper.
         raise ParamsInvalid(
-            f"{name} names a different object than the function that was passed, so workers would run the wrong code: "
-            "apply decorators with @ where the function is defined"
+            f"importing {name} gives a different object than the function that was passed, so workers would run the "
+            "wrong code; apply decorators with @ where the function is defined"
         )
     function_task: Task = task(name=name)(function)
     return function_task

@@ -107,7 +107,8 @@ class Zhero:
 class _FlaskNode(Node):
     """The node of a Flask application.
 
-    Inside a `flask` command, this object acts as a client of the running nodes, unless the command starts it.
+    In a `flask` command-line command, this object acts as a client of the nodes that are already running. It acts as a
+    node only if the command starts it explicitly.
     """
 
     def __init__(self, tasks: Any, **options: Any) -> None:

@@ -53,7 +53,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 PAGE_COUNT = 1_000
-"""The number of jobs on one page of a job list, if the caller passes the cursor `after` but no `limit`."""
+"""The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
 VIEWS_PER_ITERATION = 500
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
 
@@ -147,7 +147,10 @@ class Hub(ScheduleApi):
         return await self._enqueue(task, batch, self._default_options(task))
 
     def _default_options(self, task: str | Task) -> JobOptions:
-        """Return the job options for a task object. For a task name, return the defaults of this process's task."""
+        """Return the default job options of a task.
+
+        If `task` is a name, use the task with that name in this process, if there is one.
+        """
         if isinstance(task, Task):
             return internals(task).job_options
         local_task = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -520,16 +523,14 @@ class Hub(ScheduleApi):
         return cast("R", False)
 
     async def _find_by_key(self, key: str) -> JobId | None:
-        """Return the internal id of the job to which the application gave the id `key`, or None if there is no such
-        job.
-        """
+        """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
         answer = await self.ask(FindJob(NO_JOB, key))
         if not isinstance(answer, JobList):
             return None
         if len(answer.jobs) > 1:
             candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
             raise ParamsInvalid(
-                f"jobs of several tasks have the id {key!r}: use one of these generated ids instead: {candidates}"
+                f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
             )
         return answer.jobs[0].job if answer.jobs else None
 
@@ -594,7 +595,8 @@ def _parse_queue(name: Queue | str) -> Queue:
 def _parse_cursor(more: str) -> SortKey:
     """Parse a pagination cursor (`JobViews.more`), and return the sort key of the last job on the previous page.
 
-    Raise `ParamsInvalid` if the cursor is invalid.
+    Raises:
+        ParamsInvalid: The cursor is invalid.
     """
     at_ms, _, digits = str(more).partition(".")
     job = parse_job_id(digits)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 __all__ = ["enqueue_after_commit"]
 
 _PQTRANS_INERROR = 3
-"""libpq's status of a transaction in which a statement has failed."""
+"""The libpq status code of a PostgreSQL transaction after one of its statements has failed."""
 _ABORTED = "! jobs discarded: a statement has failed, so PostgreSQL rolls the transaction back instead of committing it"
 
 
@@ -44,7 +44,7 @@ class _TransactionJobs:
 
 @dataclass
 class _DeferredJobs:
-    """The jobs of a session that has committed inside outer transactions that are still open.
+    """The jobs of a session that has committed, which must wait until the enclosing transactions commit too.
 
     `uncommitted` is the number of connections whose outer transaction must still commit before the jobs are enqueued.
     """
@@ -181,14 +181,14 @@ def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed
 
 
 def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
-    """Record that one connection has committed. Return those jobs for which all connections have now committed."""
+    """Record that one connection has committed. Return the jobs that now wait for no other connection to commit."""
     for deferred in committed:
         deferred.uncommitted -= 1
     return [job for deferred in committed if not deferred.uncommitted for job in deferred.jobs]
 
 
 class _OuterTransaction:
-    """A transaction that the application began on a connection, outside the sessions that use the connection.
+    """A transaction that the application began directly on a connection, and not through a session.
 
     This object holds the jobs of those sessions until the connection itself commits.
     """

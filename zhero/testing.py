@@ -51,7 +51,7 @@ IDLE_ITERATIONS = 3
 One iteration is not enough, because a job that is waiting needs an iteration to wake up.
 """
 SPIN_COUNT = 50
-"""How often the test node checks for idleness without sleeping. Later checks are `POLL_S` seconds apart."""
+"""How many times the test node checks whether it is idle before it starts to sleep `POLL_S` between checks."""
 POLL_S = 0.001
 EVENTS_MAX_COUNT = 1_000_000
 LIST_TIMEOUT_S = 10.0
@@ -138,19 +138,20 @@ class TestNode(Node):
         self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """Block until the future completes. In the thread that started the node, run jobs while waiting."""
+        """Block until the future completes. If this is the thread that started the node, run jobs while waiting."""
         return future.result(timeout) if self._test_thread is None else self._test_thread.wait(future, timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the node's event loop and return its result, so that this thread is free to run jobs."""
+        """Run a coroutine on the node's event loop and return its result. The calling thread can run jobs meanwhile."""
         return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
 
     def _clock(self) -> Clock:
         return Clock(start_at_ms=self._start_at_ms)
 
     def wall_ms(self) -> float:
-        """Return the current time for interpreting `run_at`: the test's clock if `now` was given, or else the real
-        time.
+        """Return the current time in milliseconds, which is used to convert `run_at` to a delay.
+
+        This is the time of the test's clock if `now` was given, and the real time otherwise.
         """
         return super().wall_ms() if self._start_at_ms is None else self._running().clock.now_ms()
 
@@ -236,7 +237,10 @@ class TestNode(Node):
         return [dict(job.params) for job in ordered]
 
     def _record_enqueue(self, call: Call) -> None:
-        """Record the order in which jobs are enqueued, because job ids that the application chooses do not show it."""
+        """Record the order in which jobs are enqueued.
+
+        The order cannot be derived from the job ids, because the application can choose its own ids.
+        """
         if isinstance(call, Enqueue):
             with self._lock:
                 self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
@@ -271,9 +275,9 @@ class TestNode(Node):
         return future
 
     def _runs_inline(self, call: Call) -> bool:
-        """Return whether this is an enqueue call that must wait until its jobs have run, because `inline` is set.
+        """Return whether this call must wait until its jobs have run. With `inline=True`, enqueue calls must do so.
 
-        A call from inside a job does not wait, because the test's own enqueue call already waits for all jobs.
+        An enqueue call from inside a job does not wait, because the test's own enqueue call already waits for all jobs.
         """
         return self._inline and isinstance(call, Enqueue) and not _current_job_id()
 
@@ -300,9 +304,7 @@ class TestNode(Node):
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
     async def _has_runnable_job(self) -> bool:
-        """Return whether any running job can make progress, which means that it is not waiting for a reply from the
-        node.
-        """
+        """Return whether any running job can make progress. A job that waits for a reply from the node cannot."""
         if not await self.queue_length("processing"):
             return False
         return any(not self._pending_calls[job.id] for job in await self._running_jobs())

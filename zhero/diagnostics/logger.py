@@ -23,7 +23,10 @@ def indented(text: str) -> str:
 
 
 class ZheroLogger(logging.Logger):
-    """A logger that follows the configuration of the registered logger `name`, even if that logger is disabled."""
+    """A logger that uses the level, handlers and filters of `logging.getLogger(name)`.
+
+    It keeps working even if the application's logging configuration has disabled that logger.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -41,9 +44,10 @@ class ZheroLogger(logging.Logger):
         return self._registered.filter(record)
 
     def log_task_message(self, level: int, message: object, colour: str = "") -> None:
-        """Log a message from `api.log`, writing it to stderr if logging is not configured.
+        """Log a message that a task passed to `api.log`. If logging is not configured, write the message to stderr.
 
-        Unconfigured logging shows only warnings and errors, but the author of `api.log("done")` expects to see it.
+        Without configuration, Python shows only warnings and errors. But a user who writes `api.log("done")` expects to
+        see that message.
         """
         first, _, rest = str(message).partition("\n")
         text = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)

@@ -111,7 +111,7 @@ def _require_main_thread() -> None:
 
 
 async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: asyncio.Future[Any]) -> bool:
-    """Wait until a stop signal arrives (`signalled`) or the node stops (`stopped`). Return True for a signal."""
+    """Wait until a stop signal arrives or the node stops by itself. Return True if the signal came first."""
     waiting = asyncio.ensure_future(signalled)
     try:
         await asyncio.wait([waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
@@ -121,7 +121,7 @@ async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: as
 
 
 class _SignalCounter:
-    """A context manager that counts stop signals, and terminates the process on the third.
+    """A context manager that counts SIGTERM and Ctrl-C signals, and terminates the process at the third signal.
 
     It uses `signal.signal`, not the event loop's handlers, so that it also works while a job blocks the loop. It is
     installed before the loop exists, because PID 1 in a container ignores signals for which it has no handler.

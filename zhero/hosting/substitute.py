@@ -25,7 +25,10 @@ FORWARDED_METHODS = (
     "time_of_day_ms",
     "_running",
 )
-"""The methods of `Node` that are forwarded to the test node. All other operations of a running node call these."""
+"""The methods of `Node` that are forwarded to the test node.
+
+No other methods need forwarding, because all other operations of a running node call these methods.
+"""
 
 
 @contextmanager

@@ -26,15 +26,15 @@ LOADERS = (
     "granian._internal.load_target",
     "uvicorn.config.load",
 )
-"""The functions in which the worker processes of known web servers load the application."""
+"""The names of the functions that known web servers use to load the application in a worker process."""
 POLL_S = 0.02
 
 
 def defer_to_workers(start: Callable[[], None]) -> bool:
-    """If this is a master process that will fork workers, arrange for each worker to call `start`.
+    """If this process is the master process of a web server, make each worker that it forks call `start`.
 
     Returns:
-        Whether this is such a master process.
+        True if this process is such a master process.
     """
     uwsgi = _uwsgi()
     if uwsgi is not None and uwsgi.worker_id() == 0:
@@ -48,9 +48,10 @@ def defer_to_workers(start: Callable[[], None]) -> bool:
 
 
 def after_loading(start: Callable[[], None]) -> None:
-    """Call `start` in each worker once the server has loaded the application. Do nothing outside a server.
+    """Call `start` in each worker process after the web server has finished loading the application.
 
-    Use this function while the application is still being set up, because no job may run before the setup is complete.
+    Use this function in code that runs while the application is being set up, because jobs must not run before the
+    setup is complete. Outside a web server, this function does nothing.
     """
     if defer_to_workers(start):
         return
