@@ -175,7 +175,7 @@ LINES: dict[str, LineMutation] = {
         "        number = schedule.number + (schedule.number % 4 > 0)\n        due_at_ms = 0",
     ),
     "merging two schedules keeps the lower number": LineMutation(
-        "P4", "failover.reconcile", "max(local.number, schedule.number)", "min(local.number, schedule.number)"
+        "P4", "failover.schedule_merge", "ahead = max(sides", "ahead = min(sides"
     ),
     "schedules are not taken over": LineMutation(
         "P4", "failover.takeover", "chain(export_all(shard), (export_schedules(shard),))", "export_all(shard)", "deaths"

@@ -536,6 +536,7 @@ class Engine:
             self._dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
         self._reports.retry_early_reports(now_ms)
         self._ownership.announce_if_new(now_ms)
+        self._scheduler.process_pending(now_ms)
         self._calls.routing.process_pending(now_ms)
         self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed
         pending_work.dispatch = pending_work.assignments = True

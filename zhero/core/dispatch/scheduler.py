@@ -100,6 +100,7 @@ class Scheduler:
             old_specs: The previous definitions, by task name.
         """
         schedules = self._schedules
+        self._log.shard.schedule_table.has_imports = False
         for spec in self._specs.values():
             schedule = schedules.get(spec.name)
             old = old_specs.get(spec.name)
@@ -130,6 +131,12 @@ class Scheduler:
                 is_removed = old.name not in self._specs
                 reason = "no member defines the task any more" if is_removed else "the task is no longer periodic"
                 self._outbox.emit(TaskUnscheduled(old.name, reason))
+
+    def process_pending(self, now_ms: int) -> None:
+        """Apply the current task definitions to schedules that were merged in from another owner."""
+        log = self._shards.delayed
+        if log is not None and not log.is_frozen and log.shard.schedule_table.has_imports:
+            self.handle_tasks_changed(self._specs, now_ms)
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._specs.get(task)

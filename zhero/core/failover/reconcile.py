@@ -9,8 +9,8 @@ The rules apply job by job:
 - Otherwise a local job stays as it is, and an unknown job is imported.
 - A waiting at-most-once job of an unreachable primary may have started there. The job is *in doubt*, and does not start
   until that primary returns or an operator decides.
-- Of two schedules for a task, the higher occurrence number wins, and an unstarted occurrence of the other is dropped. A
-  cron schedule that has had no occurrence yet does not override the other one.
+
+`schedule_merge.py` has the rules for schedules.
 
 Every change is appended to the log of the target shard, so its replicas follow.
 """
@@ -18,9 +18,8 @@ Every change is appended to the log of the target shard, so its replicas follow.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
-from ..dispatch.occurrences import drop_silently, is_superseded, is_unstarted
+from ..dispatch.occurrences import drop_silently, is_superseded
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (
@@ -36,12 +35,13 @@ from ..schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
-from ..schema.ids import NO_JOB, JobId, NodeId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment
-from ..schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, broadcast_outcome
+from ..schema.records import BroadcastRecord, Chunk, JobRecord, broadcast_outcome
 from ..schema.validation import is_valid_chunk
 from ..schema.values import Failure, JobState, Outcome, Status
+from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 POISON_KILLS = 3
 """A job becomes a dead letter after this many members have died while running it."""
@@ -101,8 +101,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     def is_new(job: JobId) -> bool:
         return job not in shard and not shard.is_gone(job)
 
-    tasks = {schedule.task for schedule in chunk.schedules if schedule.task not in shard.schedules}
-    new_part = chunk.filtered(_accept_all if shard.knows_none(chunk.all_job_ids()) else is_new, tasks)
+    new_part = chunk.filtered(_accept_all if shard.knows_none(chunk.all_job_ids()) else is_new, ())
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
@@ -117,25 +116,9 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     live = set(new_part.jobs)
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]
-    drop_silently(log, [shard.schedules[item.task].running for item in chunk.schedules if _is_behind(shard, item)])
-    known_tasks = tasks | shard.schedules.keys()
-    new_part.occurrences = [
-        item for item in chunk.occurrences if (item[0] in live or item[0] in shard) and item[1] in known_tasks
-    ]
-    new_part.occurrences = [
-        item for item in new_part.occurrences if item[0] not in shard.occurrences and item[0] not in shard.dead
-    ]
-    for schedule in new_part.schedules:
-        if schedule.running not in live and shard.state(schedule.running) in _FINISHED:
-            schedule.running = NO_JOB
-    merged_schedules = [
-        merged
-        for schedule in chunk.schedules
-        if schedule.task not in tasks and (merged := _merge_schedule(shard, schedule, live))
-    ]
-    new_part.schedules = new_part.schedules + merged_schedules
+    prepare_schedule_import(log, chunk, new_part, live)
     log.append(Imported(source, new_part))
-    _drop_duplicate_occurrences(log, chunk.schedules)
+    drop_duplicate_occurrences(log, chunk.schedules)
     for item in new_part.broadcasts:
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
@@ -237,48 +220,6 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
             ended.append((member, log.shard.results.outcome(child) or _LOST))
     return BroadcastRecord(
         broadcast.job, [(child, member) for child, member in broadcast.pending if child in live], ended
-    )
-
-
-def _merge_schedule(shard: Shard, schedule: ScheduleState, live: set[JobId]) -> ScheduleState | None:
-    """Return the merge of an imported schedule and the local schedule of the same task.
-
-    Return None if the merge would not change the local schedule.
-    """
-    local = shard.schedules[schedule.task]
-    running = local.running
-    is_late = not local.is_new and schedule.number < local.number and is_unstarted(shard, schedule.running)
-    if not running and not is_late and (schedule.running in live or shard.state(schedule.running) not in _FINISHED):
-        running = schedule.running
-    if local.is_new or schedule.is_new:  # a newly created schedule does not know which occurrences the other has missed
-        older = min(local, schedule, key=lambda candidate: (candidate.is_new, candidate.number))
-        number, due_at_ms = older.number, older.due_at_ms
-    else:
-        number, due_at_ms = max(local.number, schedule.number), max(local.due_at_ms, schedule.due_at_ms)
-    is_new, stopped = local.is_new and schedule.is_new, local.stopped or schedule.stopped
-    merged = replace(local, number=number, due_at_ms=due_at_ms, running=running, stopped=stopped, is_new=is_new)
-    return None if merged == local else merged
-
-
-def _drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState]) -> None:
-    """Drop each imported scheduled run that has not started, if its schedule already has another unfinished run."""
-    shard = log.shard
-    duplicates = [
-        schedule.running
-        for schedule in schedules
-        if schedule.running and schedule.running != shard.schedules[schedule.task].running
-    ]
-    drop_silently(log, [job for job in duplicates if shard.state(job) is JobState.READY])
-
-
-def _is_behind(shard: Shard, schedule: ScheduleState) -> bool:
-    """Return whether the local schedule is behind the imported `schedule`, and its current job has not started."""
-    local = shard.schedules.get(schedule.task)
-    return (
-        local is not None
-        and not schedule.is_new
-        and local.number < schedule.number
-        and is_unstarted(shard, local.running)
     )
 
 

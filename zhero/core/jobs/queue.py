@@ -431,7 +431,7 @@ class JobQueue(JobStore):
             self.steps.update(dead)
             if len(self.dead) > self.limits.dead_max_count:
                 self.steps.remove(self.dead.pop(next(iter(self.dead))))
-        self._schedule_table.merge(chunk.schedules, chunk.occurrences)
+        self.schedule_table.merge(chunk.schedules, chunk.occurrences)
         self.store_limiter_states(chunk.limiter_states)
         self.keyed.update(chunk.keyed)
         self.results.merge(chunk.results, chunk.keyed_ids, chunk.tombstones)

@@ -22,6 +22,7 @@ from ..schema.ids import NO_JOB, JobId
 from ..schema.records import ScheduleState
 from ..schema.schedules import scheduled_at_ms
 from ..schema.timestamps import deadline_after
+from ..schema.versions import Version
 
 
 class ScheduleTable:
@@ -30,30 +31,38 @@ class ScheduleTable:
     def __init__(self) -> None:
         self.by_task: dict[str, ScheduleState] = {}
         self.occurrences: dict[JobId, tuple[str, int]] = {}  # live job -> (task, occurrence number)
+        self.has_imports = False  # schedules were imported since the owner last compared them with the task definitions
 
-    def put(self, entry: ScheduleSet) -> None:
-        """Create or replace a schedule. An occurrence that is running is not affected."""
-        old = self.by_task.get(entry.task)
-        if old is not None and entry.number < old.number and not (old.is_cron or entry.cron):
-            raise Bug(f"{entry} lowers the occurrence number of {old}")
-        running = old.running if old is not None else NO_JOB
-        self.by_task[entry.task] = ScheduleState(
+    def put(self, entry: ScheduleSet, version: Version) -> None:
+        """Create, change or restart a schedule. An occurrence that is running is not affected.
+
+        Only values that differ get the new version. An owner that merely restarts, or that creates a schedule because
+        it does not know the existing one yet, therefore overrides nothing in a later merge.
+        """
+        new = ScheduleState(
             entry.task,
             entry.frequency_ms,
             entry.fixed_rate,
             entry.number,
             entry.due_at_ms,
-            running,
             cron=entry.cron,
             is_new=entry.is_new,
         )
+        old = self.by_task.get(entry.task)
+        if old is not None:
+            if entry.number < old.number and not (old.is_cron or entry.cron):
+                raise Bug(f"{entry} lowers the occurrence number of {old}")
+            is_redefined = (old.frequency_ms, old.fixed_rate, old.cron) != (new.frequency_ms, new.fixed_rate, new.cron)
+            new.running = old.running
+            new.definition_version = version if is_redefined else old.definition_version
+            new.stopped_version = version if old.stopped else old.stopped_version
+            new.numbering_version = version if old.is_cron != new.is_cron else old.numbering_version
+        self.by_task[entry.task] = new
 
-    def stop(self, entry: ScheduleStopped) -> None:
-        """Mark a schedule as stopped.
-
-        The schedule stays in the table so that its occurrence numbers are never reused.
-        """
-        self.by_task[entry.task].stopped = True
+    def stop(self, entry: ScheduleStopped, version: Version) -> None:
+        """Mark a schedule as stopped. It stays in the table so that its occurrence numbers are never reused."""
+        schedule = self.by_task[entry.task]
+        schedule.stopped, schedule.stopped_version = True, version
 
     def advance(self, entry: ScheduleAdvanced) -> None:
         """Record the start of a new occurrence."""
@@ -87,10 +96,12 @@ class ScheduleTable:
         """Add schedules and their live occurrences from another shard."""
         for schedule in schedules:
             self.by_task[schedule.task] = replace(schedule)
+            self.has_imports = True
         for job, task, number in occurrences:
             self.occurrences[job] = (task, number)
             schedule = self.by_task[task]
-            schedule.number = max(schedule.number, number)
+            if schedule.is_cron or not scheduled_at_ms(number):  # an interval schedule must not count on from a time
+                schedule.number = max(schedule.number, number)
 
     def remove_job(self, job: JobId) -> None:
         """Forget `job`, which is moving to another primary, if it is a scheduled run of a periodic task."""

@@ -44,6 +44,7 @@ from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, FinishedBatch, FinishedJob, InFlightBatch, JobRecord
 from ..schema.values import SUCCEEDED, JobState, Outcome, Status
+from ..schema.versions import Version
 from ..schema.workflows import FAR_FUTURE_MS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
@@ -76,8 +77,8 @@ class Shard(JobQueue):
             Revived: self._apply_revived,
             DeadLetterRemoved: self._apply_dead_letter_removed,
             BroadcastStarted: self._apply_broadcast,
-            ScheduleSet: self._schedule_table.put,
-            ScheduleStopped: self._schedule_table.stop,
+            ScheduleSet: self._apply_schedule_set,
+            ScheduleStopped: self._apply_schedule_stopped,
             ScheduleAdvanced: self._apply_schedule_advanced,
             Imported: self._apply_imported,
             Moved: self._apply_moved,
@@ -446,9 +447,15 @@ class Shard(JobQueue):
         self._require_transition(entry.job, entry)
         self.steps.remove(self.dead.pop(entry.job))
 
+    def _apply_schedule_set(self, entry: ScheduleSet) -> None:
+        self.schedule_table.put(entry, Version(self.epoch, self.last_index))
+
+    def _apply_schedule_stopped(self, entry: ScheduleStopped) -> None:
+        self.schedule_table.stop(entry, Version(self.epoch, self.last_index))
+
     def _apply_schedule_advanced(self, entry: ScheduleAdvanced) -> None:
         self._require_transition(entry.job, entry)
-        self._schedule_table.advance(entry)
+        self.schedule_table.advance(entry)
         self._insert(Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms))
 
     def _apply_broadcast(self, entry: BroadcastStarted) -> None:
@@ -579,5 +586,5 @@ class Shard(JobQueue):
                 self.broadcasts.pop(job, None)
                 self._release_next_unique(record)
                 self.steps.remove(record)
-            self._schedule_table.remove_job(job)
+            self.schedule_table.remove_job(job)
             self.keyed.discard(job)

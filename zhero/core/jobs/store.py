@@ -82,9 +82,9 @@ class JobStore:
         self.in_flight_jobs: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
         self.dead: dict[JobId, JobRecord] = {}  # oldest first; at most `dead_max_count`
         self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
-        self._schedule_table = ScheduleTable()
-        self.schedules = self._schedule_table.by_task
-        self.occurrences = self._schedule_table.occurrences
+        self.schedule_table = ScheduleTable()
+        self.schedules = self.schedule_table.by_task
+        self.occurrences = self.schedule_table.occurrences
         self.headers = HeaderTable()  # for the packed jobs
         self.results = ResultStore(limits)
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
@@ -566,7 +566,7 @@ class JobStore:
             self._finish_unique(record, outcome, at_ms)
         if record.header.step is not None:
             self.steps.remove(record)
-        self._schedule_table.handle_job_finished(job, at_ms)
+        self.schedule_table.handle_job_finished(job, at_ms)
         finished_job = FinishedJob(record, outcome, at_ms, child_outcomes, number)
         if not is_completed_step:  # a completed step was already reported when it succeeded
             self.finished.append(finished_job)
@@ -603,7 +603,7 @@ class JobStore:
         Raises:
             Bug: An invariant does not hold.
         """
-        self._schedule_table.check()
+        self.schedule_table.check()
         records = self.peek_records()
         self._check_containers(records)
         self._check_records(records)

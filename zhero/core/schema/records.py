@@ -20,6 +20,7 @@ from .members import Incarnation
 from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
 from .values import Header, JobState, Outcome, Status
+from .versions import NO_VERSION, Version
 from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
@@ -126,6 +127,9 @@ class ScheduleState:
         due_at_ms: When the next occurrence is due. Meaningless while `running` or `stopped` is set.
         cron: The task's cron expression; empty if it has none, or if the expression is unknown.
         is_new: The cron schedule has had no occurrence yet, so `number` is only the time at which it was created.
+        definition_version: The last change of `frequency_ms`, `fixed_rate` or `cron`.
+        stopped_version: The last change of `stopped`.
+        numbering_version: The last switch between interval and cron, which restarts the numbering.
     """
 
     task: str
@@ -137,6 +141,9 @@ class ScheduleState:
     stopped: bool = False
     cron: str = ""
     is_new: bool = False
+    definition_version: Version = NO_VERSION
+    stopped_version: Version = NO_VERSION
+    numbering_version: Version = NO_VERSION
 
     @property
     def is_cron(self) -> bool:

@@ -275,6 +275,10 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(map(_is_valid_record, chunk.records))
         and all(map(_is_valid_record, chunk.dead))
         and all(map(_is_valid_schedule, chunk.schedules))
+        and all(
+            are_valid_numbers(*item.definition_version, *item.stopped_version, *item.numbering_version)
+            for item in chunk.schedules
+        )
         and _are_valid_limiter_states(chunk.limiter_states)
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
         and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
