@@ -63,12 +63,8 @@ LINES: dict[str, LineMutation] = {
     "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.takeover",
-        "shard_import.job_count += merge(\n"
-        "                shard_import.target,\n"
-        "                chunk.shifted(shard_import.clock_offset_ms),\n"
-        "                shard_import.shard_id,\n"
-        "                now_ms,\n"
-        "                is_source_current=is_source_current,\n"
+        "shard_import.job_count += shard_import.merge.add(\n"
+        "                chunk.shifted(shard_import.clock_offset_ms), now_ms, is_source_current=is_source_current\n"
         "            )",
         "pass",
         "deaths",
@@ -80,8 +76,11 @@ LINES: dict[str, LineMutation] = {
         "            if False:",
         "deaths",
     ),
+    "a takeover claims entries that its replica lacks": LineMutation(
+        "P1", "failover.shard_merge", "max(last_index, self._known.get(log_id, 0))", "last_index + 1_000", "far"
+    ),
     "a handoff chunk is dropped": LineMutation(
-        "P1", "failover.handoff", "            merge(target, chunk, shard_id, now_ms)", "            pass", "calm"
+        "P1", "failover.handoff", "            merge.add(chunk, now_ms)", "            pass", "calm"
     ),
     "the jobs of a dead worker are not requeued": LineMutation(
         "P1", "failover.reconcile", "        log.append(Orphaned(requeued, killed))", "        pass", "deaths"

@@ -365,6 +365,6 @@ class Draining:
 
 
 def _is_empty(log: ShardLog) -> bool:
-    """Return whether the shard has no jobs, dead letters, schedules or stored results."""
+    """Return whether the shard has nothing to hand on: no jobs, schedules, results or record of absorbed logs."""
     shard = log.shard
-    return not (len(shard) or shard.dead or shard.schedules or len(shard.results))
+    return not (len(shard) or shard.dead or shard.schedules or len(shard.results) or shard.lineage.known)

@@ -237,6 +237,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
                 raise
     if segment.is_damaged:
         shard.last_index = 0
+        shard.lineage.known.clear()  # A job may be missing because of the damage, and not because it has finished.
     shard.finished.clear()
     shard.moved_jobs.clear()
     return shard

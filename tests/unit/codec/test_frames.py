@@ -101,7 +101,15 @@ from zhero.core.schema.messages import (
     WindowUpdate,
     WorkAvailable,
 )
-from zhero.core.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult, UniqueWindow
+from zhero.core.schema.records import (
+    BroadcastRecord,
+    Chunk,
+    JobProgress,
+    JobRecord,
+    ScheduleState,
+    StoredResult,
+    UniqueWindow,
+)
 from zhero.core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -157,6 +165,7 @@ from zhero.core.schema.values import (
     Status,
     TaskSpec,
 )
+from zhero.core.schema.versions import Version
 from zhero.core.schema.workflows import StepInput, StepSpec
 from zhero.errors import ZheroError
 
@@ -245,6 +254,9 @@ CHUNK = Chunk(
     tombstones=[(JobId(10), 1_800_000_060_400)],
     epoch=3,
     limiter_states=[LIMITER_STATE],
+    origins=[(JobId(1), 2**62, 40)],
+    known_logs=[(2**62, 41)],
+    progress=[JobProgress(JobId(11), Version(3, 39), b"\x01", 1, 2)],
 )
 
 CALLS: list[Call] = [

@@ -40,8 +40,8 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk, misbehavior_event
 from .in_doubt import finish_in_doubt_as_lost
-from .reconcile import merge
 from .returns import send_shard
+from .shard_merge import ShardMerge
 from .takeover import Takeover
 
 DUPLICATES_MAX_COUNT = 1_000
@@ -86,18 +86,22 @@ class _IncomingHandoff:
     """A shard that another primary is handing off to this node.
 
     Attributes:
+        sender: The source. After a restart or a rejoin, this is not the incarnation in the shard's id.
         chunks: The chunks received so far.
         replica: A complete local replica that is used instead of chunks.
         clock_offset_ms: Local clock minus the source's clock.
         log: If the incoming shard is a large delayed queue, the new local shard that is being built from it.
+        merge: The merge into `log`.
         remaining_chunks: The chunks that are not yet merged into `log`.
         next_at_ms: When to merge the next chunk into `log`.
     """
 
+    sender: Incarnation
     chunks: list[Chunk] = field(default_factory=list[Chunk])
     replica: Shard | None = None
     clock_offset_ms: int = 0
     log: ShardLog | None = None
+    merge: ShardMerge | None = None
     remaining_chunks: Iterator[Chunk] = iter(())
     next_at_ms: int = 0
 
@@ -119,6 +123,11 @@ class _IncomingHandoff:
         if self.replica is not None:
             return iter(self.replica.records.values())
         return (record for chunk in self.chunks for record in chunk.records)
+
+    def start_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
+        """Begin to merge the complete shard into `target`."""
+        known = self.chunks[-1].known_logs if self.replica is None else self.replica.lineage.known.items()
+        return ShardMerge(target, shard_id, known)
 
     def contains_job(self, job: JobId) -> bool:
         """Return whether the incoming shard contains the job, or the job's result."""
@@ -299,10 +308,14 @@ class Handoffs:
                 self._outbox.send_reliable(sender, HandoffRefused(message.shard_id, lacks_replica=True))
                 return
             replica.is_frozen = True  # if the source keeps the shard after all, it sends a new snapshot
-            self._incoming[message.shard_id] = _IncomingHandoff(replica=replica.shard, clock_offset_ms=clock_offset_ms)
+            self._incoming[message.shard_id] = _IncomingHandoff(
+                sender, replica=replica.shard, clock_offset_ms=clock_offset_ms
+            )
         else:
             # One offset for all chunks keeps their timestamps in order.
-            incoming = self._incoming.setdefault(message.shard_id, _IncomingHandoff(clock_offset_ms=clock_offset_ms))
+            incoming = self._incoming.setdefault(
+                message.shard_id, _IncomingHandoff(sender, clock_offset_ms=clock_offset_ms)
+            )
             incoming.chunks.append(message.chunk.shifted(incoming.clock_offset_ms))
         if message.last:
             self._complete.append((sender, message.shard_id, now_ms))
@@ -362,13 +375,14 @@ class Handoffs:
         becomes_owner = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._member_list
         if incoming is None or self.is_closed or not becomes_owner:
             return False
-        if incoming.log is None:
+        if incoming.merge is None:
             if len(incoming) <= self._shards.own.shard.limits.at_once_count:
                 return False
             incoming.log, incoming.remaining_chunks = self._prepare_shard(shard_id.term + 1), iter(incoming)
+            incoming.merge = incoming.start_merge(incoming.log, shard_id)
         if now_ms >= incoming.next_at_ms:
             chunk = next(incoming.remaining_chunks, None)
-            if chunk is None or not self._merge(incoming.log, [chunk], sender, shard_id, now_ms):
+            if chunk is None or not self._merge(incoming.merge, [chunk], sender, shard_id, now_ms):
                 return False
             incoming.next_at_ms = now_ms + 1
         self._check_at_ms = earliest(self._check_at_ms, incoming.next_at_ms)
@@ -402,10 +416,12 @@ class Handoffs:
             return
         self._takeover.drop(shard_id, now_ms)
         self._takeover.finish_imports(now_ms)
-        if not self._merge(
-            target, incoming.remaining_chunks if target is incoming.log else incoming, sender, shard_id, now_ms
-        ):
+        merge, chunks = incoming.merge, incoming.remaining_chunks
+        if merge is None or target is not incoming.log:
+            merge, chunks = incoming.start_merge(target, shard_id), iter(incoming)
+        if not self._merge(merge, chunks, sender, shard_id, now_ms):
             return
+        merge.finish()
         finish_in_doubt_as_lost(target, sender.node, now_ms)
         into = target.id
         for member in self._member_list.others:
@@ -418,7 +434,7 @@ class Handoffs:
         target.when_committed(replica_count, lambda: self._confirm(sender, shard_id, into))
 
     def _merge(
-        self, target: ShardLog, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
+        self, merge: ShardMerge, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
     ) -> bool:
         """Merge the chunks of an incoming shard into `target`, and return whether that succeeded.
 
@@ -426,7 +442,7 @@ class Handoffs:
         """
         try:
             for chunk in chunks:
-                merge(target, chunk, shard_id, now_ms)
+                merge.add(chunk, now_ms)
         except Exception as error:
             self._incoming.pop(shard_id, None)
             self._outbox.emit(misbehavior_event(sender, HandoffChunk(shard_id, Chunk(), True), error))
@@ -535,8 +551,7 @@ class Handoffs:
             elif handoff.successor == incarnation:
                 self._fail(shard_id, now_ms)
         self._complete = [entry for entry in self._complete if entry[0] != incarnation]
-        for shard_id in [entry for entry in self._incoming if entry.primary == incarnation]:
-            del self._incoming[shard_id]
+        self._incoming = {shard_id: item for shard_id, item in self._incoming.items() if item.sender != incarnation}
 
     def reset_after_rejoin(self, now_ms: int) -> None:
         """Abandon all handoffs after this node has rejoined, because its connections to other members were reset.

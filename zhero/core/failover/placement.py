@@ -18,6 +18,7 @@ from typing import Any
 from ..dispatch.assignments import Assignments
 from ..dispatch.dispatcher import Dispatcher
 from ..dispatch.dispositions import Dispositions
+from ..jobs.lineage import log_id_of
 from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.member_list import DepartedMember, Member, MemberList
@@ -212,12 +213,30 @@ class Placement:
         self._on_resumed(log, now_ms)
 
     def _handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+        self._recall_move(sender, message)
         if self.rejoin.claim_shard(sender, message):
             self._assignments.answer_recovery_query(
                 sender, message.ref, message.shard_id, message.shard_id, has_replica=True
             )
         else:
             self.takeover.handle_recovery_query(sender, message, now_ms)
+
+    def _recall_move(self, sender: Incarnation, query: QueryAssignments) -> None:
+        """Record that the queried shard has moved here, if a local shard has absorbed it.
+
+        A node knows only the moves that were announced while it was running. The absorbed logs are handed on with a
+        shard, so they still answer the query after every node that saw the takeover has been replaced.
+        """
+        shard_id, moves = query.shard_id, self._assignments.moves
+        log = self._shards.own if shard_id.name == "own" else self._shards.delayed
+        if log is None or log.id == shard_id or shard_id in moves.destinations:
+            return
+        index = log.shard.lineage.known.get(log_id_of(shard_id))
+        # A backup drops its replica if the shard has moved, so it must take over if it has later entries.
+        if index is None or (sender.node != shard_id.primary.node and query.next_index > index + 1):
+            return
+        is_recovered = log.primary.boot != self._member_list.local.incarnation.boot
+        moves.record(shard_id, self.rejoin.next_shard_id(log.id) if is_recovered else log.id, is_partial=False)
 
     def _handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
         if message.last_index:

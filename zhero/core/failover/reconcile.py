@@ -6,9 +6,10 @@ The rules apply job by job:
   side has retried the job since.
 - An assigned job stays with its worker. If two workers hold the same job, both run it, and the primary accepts the
   result of one.
-- Otherwise a local job stays as it is, and an unknown job is imported.
 - A waiting at-most-once job of an unreachable primary may have started there. The job is *in doubt*, and does not start
   until that primary returns or an operator decides.
+- A job that is unfinished on both sides takes the newer arguments and progress (`job_merge.py`).
+- A job that only the other side has is imported, unless the target has had it before (`jobs/lineage.py`).
 
 `schedule_merge.py` has the rules for schedules.
 
@@ -20,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..dispatch.occurrences import drop_silently, is_superseded
+from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (
@@ -38,9 +40,10 @@ from ..schema.entries import (
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment
-from ..schema.records import BroadcastRecord, Chunk, JobRecord, broadcast_outcome
+from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
 from ..schema.validation import is_valid_chunk
 from ..schema.values import Failure, JobState, Outcome, Status
+from .job_merge import merge_cancel_requests, merge_changes
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 POISON_KILLS = 3
@@ -66,6 +69,9 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
         The number of unfinished jobs that were imported.
     """
     shard = log.shard
+    # Decide this before any change, because the merge itself removes some jobs in order to import them again.
+    known = set(shard.lineage.finished_among(chunk.origins))
+    finished_here = {job for job in known if job not in shard}
     if is_source_current:
         _resolve_in_doubt(log, chunk)
     else:
@@ -86,22 +92,31 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     drop_silently(log, [job for job in forgotten if shard.state(job) in _NOT_STARTED and not _is_child_job(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
     drop_silently(log, [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING])
+    progress: list[JobProgress] = []
+    origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
     for record in chunk.records:
         dead = shard.dead.get(record.job)
         if dead is not None and _is_newer_than_dead_letter(record, dead):
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.completed:
             continue  # this workflow step has already succeeded here
+        # A known origin that differs from the local job's belongs to an earlier job with the same id.
+        is_earlier = record.job in known and shard.lineage.origins.get(record.job) not in (None, origins[record.job])
+        if not is_earlier and (newer := merge_changes(log, record, now_ms)) is not None:
+            progress.append(newer)
         if record.is_completed_step and shard.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary)
         elif record.worker is not None and shard.state(record.job) in _NOT_STARTED:
             _set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
+    merge_cancel_requests(log, chunk.records)
 
     def is_new(job: JobId) -> bool:
-        return job not in shard and not shard.is_gone(job)
+        return job not in shard and job not in finished_here and not shard.is_gone(job)
 
-    new_part = chunk.filtered(_accept_all if shard.knows_none(chunk.all_job_ids()) else is_new, ())
+    new_part = chunk.filtered(_accept_all if not known and shard.knows_none(chunk.all_job_ids()) else is_new, ())
+    # `ShardMerge` records the absorbed logs after the last chunk.
+    new_part.origins, new_part.known_logs = chunk.origins, []
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
@@ -117,6 +132,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]
     prepare_schedule_import(log, chunk, new_part, live)
+    new_part.progress = [item for item in progress if shard.is_live(item.job)]
     log.append(Imported(source, new_part))
     drop_duplicate_occurrences(log, chunk.schedules)
     for item in new_part.broadcasts:

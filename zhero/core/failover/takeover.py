@@ -51,9 +51,10 @@ from ..schema.validation import misbehavior_event
 from ..schema.values import JobState, RunReport
 from .in_doubt import jobs_in_doubt
 from .phases import Phase
-from .reconcile import adopt_reported, merge, pinned_members, reassign_after_rejoin, requeue_jobs_of
+from .reconcile import adopt_reported, pinned_members, reassign_after_rejoin, requeue_jobs_of
 from .recovery_query import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
 from .returns import send_shard
+from .shard_merge import ShardMerge
 
 ELECTION_TIMEOUT_MS = 500
 """Time to wait for the other backups to report the positions of their replicas."""
@@ -117,13 +118,17 @@ class _Import:
     """
 
     shard_id: ShardId
-    target: ShardLog
+    merge: ShardMerge
     clock_offset_ms: int
     chunks: Iterator[Chunk]
     job_count: int = 0
     awaited_index: int = 0
     next_at_ms: int = 0
     is_fully_merged: bool = False
+
+    @property
+    def target(self) -> ShardLog:
+        return self.merge.target
 
 
 class Takeover:
@@ -463,8 +468,10 @@ class Takeover:
         # Import at-most-once jobs in one step. If this node died during a gradual import, another backup would take
         # over jobs that had already started here.
         is_small = is_small or any(header.once for header in shard.headers.from_number(0))
+        # Only a damaged replica, or one that never had a job, has no entries.
+        merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index or None)
         shard_import = _Import(
-            shard_id, target, replica.clock_offset_ms if clock_offset_ms is None else clock_offset_ms, iter(())
+            shard_id, merge, replica.clock_offset_ms if clock_offset_ms is None else clock_offset_ms, iter(())
         )
         chunks: Iterable[Chunk] = chain(export_all(shard), (export_schedules(shard),))
         if not is_small:
@@ -480,6 +487,8 @@ class Takeover:
             self._damaged[shard_id] = None
         for chunk in chunks:
             self._merge_chunk(shard_import, chunk, now_ms)
+        if is_small:
+            merge.finish()
         is_done = is_small and self._is_replicated_soon(target)
         self.adopt_assignments(target, query, assigned_by_worker, now_ms, more=not is_done)
         if is_done:
@@ -502,12 +511,8 @@ class Takeover:
         try:
             # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
             is_source_current = self._member_list.has_stopped_for_certain(shard_import.shard_id.primary)
-            shard_import.job_count += merge(
-                shard_import.target,
-                chunk.shifted(shard_import.clock_offset_ms),
-                shard_import.shard_id,
-                now_ms,
-                is_source_current=is_source_current,
+            shard_import.job_count += shard_import.merge.add(
+                chunk.shifted(shard_import.clock_offset_ms), now_ms, is_source_current=is_source_current
             )
         except Exception as error:  # one invalid chunk must not stop the import of the others
             self._outbox.emit(misbehavior_event(shard_import.shard_id.primary, chunk, error))
@@ -515,6 +520,7 @@ class Takeover:
     def _merge_next_chunk(self, shard_import: _Import, now_ms: int) -> bool:
         chunk = next(shard_import.chunks, None)
         if chunk is None:
+            shard_import.merge.finish()
             return False
         if chunk != Chunk(epoch=chunk.epoch):
             self._merge_chunk(shard_import, chunk, now_ms)

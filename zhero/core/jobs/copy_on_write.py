@@ -73,6 +73,7 @@ class Snapshot:
             self._mark_new([entry.job])
         elif isinstance(entry, Imported):
             self._mark_new(entry.chunk.jobs)
+            self._preserve([item.job for item in entry.chunk.progress])
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             self.is_invalid = True
         elif isinstance(

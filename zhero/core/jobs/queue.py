@@ -426,11 +426,16 @@ class JobQueue(JobStore):
             self.broadcasts[item.job] = BroadcastState(dict(item.pending), dict(item.finished))
         for record in chunk.records:
             self._import_record(replace(record))
+        if chunk.origins:
+            added = {*chunk.jobs, *[dead.job for dead in chunk.dead]}
+            self.lineage.import_origins([item for item in chunk.origins if item[0] in added])
+        if chunk.known_logs:
+            self.lineage.absorb(chunk.known_logs)
         for dead in chunk.dead:
             self.dead[dead.job] = replace(dead)
             self.steps.update(dead)
             if len(self.dead) > self.limits.dead_max_count:
-                self.steps.remove(self.dead.pop(next(iter(self.dead))))
+                self._remove_dead_letter(next(iter(self.dead)))
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)
         self.store_limiter_states(chunk.limiter_states)
         self.keyed.update(chunk.keyed)

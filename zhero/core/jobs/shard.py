@@ -42,10 +42,19 @@ from ..schema.entries import (
 from ..schema.ids import NO_JOB, JobId, child_job_id
 from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
-from ..schema.records import PREFIX_BYTES, BroadcastState, FinishedBatch, FinishedJob, InFlightBatch, JobRecord
+from ..schema.records import (
+    PREFIX_BYTES,
+    BroadcastState,
+    FinishedBatch,
+    FinishedJob,
+    InFlightBatch,
+    JobProgress,
+    JobRecord,
+)
 from ..schema.values import SUCCEEDED, JobState, Outcome, Status
-from ..schema.versions import Version
+from ..schema.versions import NO_VERSION, Version
 from ..schema.workflows import FAR_FUTURE_MS
+from .lineage import INDEX_BITS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
 
@@ -144,6 +153,11 @@ class Shard(JobQueue):
 
     def _insert(self, entry: Put) -> None:
         header, due_at_ms = entry.header, entry.due_at_ms
+        if entry.log_id:  # This is inlined, to save function calls for each enqueued job.
+            origins, origin = self.lineage.origins, entry.log_id << INDEX_BITS | self.last_index
+            self.lineage.known[entry.log_id] = self.last_index
+            for job, _ in entry.jobs:
+                origins[job] = origin
         if header.is_unshared:
             self._insert_records(entry)
             return
@@ -359,6 +373,7 @@ class Shard(JobQueue):
         started_at_ms, record.started_at_ms = record.started_at_ms, 0
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome
+        record.progress_version = Version(self.epoch, self.last_index)
         self.bytes += record.size
         if record.is_completed_step:
             self._complete_step(record, entry, started_at_ms)
@@ -384,15 +399,15 @@ class Shard(JobQueue):
         self._require_transition(job, entry)
         record = self.records[job]
         record.tries += 1
-        keyed = job in self.keyed
+        keyed, origin = job in self.keyed, self.lineage.export([job])
         ending = self._finish(record, entry.outcome, entry.at_ms)
+        self.lineage.import_origins(origin)
         self.dead[job] = replace(
             record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms
         )
         self.steps.update(self.dead[job])
         if len(self.dead) > self.limits.dead_max_count:
-            ending.evicted = self.dead.pop(next(iter(self.dead)))
-            self.steps.remove(ending.evicted)
+            ending.evicted = self._remove_dead_letter(next(iter(self.dead)))
 
     def _apply_cancel_requested(self, entry: CancelRequested) -> None:
         self._require_transition(entry.job, entry)
@@ -402,7 +417,7 @@ class Shard(JobQueue):
         self._require_transition(entry.job, entry)
         record = self.record_of(entry.job)
         self.bytes += len(entry.state) - len(record.checkpoint)
-        record.checkpoint = entry.state
+        record.checkpoint, record.progress_version = entry.state, Version(self.epoch, self.last_index)
         record.crash_count = 0  # a job that makes progress between crashes is not poisoned
 
     def _apply_replaced(self, entry: Replaced) -> None:
@@ -413,6 +428,8 @@ class Shard(JobQueue):
             self._limiter.withdraw(job)
         self.bytes += len(entry.params) - len(record.params) - len(record.checkpoint)
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+        record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
+        record.progress_version = NO_VERSION
         self._set_state(record, JobState.DELAYED if due_at_ms else JobState.READY)
         if due_at_ms:
             self._due.push(due_at_ms, job)
@@ -433,6 +450,11 @@ class Shard(JobQueue):
         record.due_at_ms = record.ended_at_ms = 0
         record.parent = NO_JOB
         record.cancel_requested = False
+        record.progress_version = Version(self.epoch, self.last_index)
+        self.lineage.origins.pop(job, None)
+        if entry.log_id:
+            self.lineage.import_origins([(job, entry.log_id, self.last_index)])
+            self.lineage.absorb([(entry.log_id, self.last_index)])
         self.records[job] = record
         self.unique.add(record)
         self.steps.update(record)
@@ -445,7 +467,7 @@ class Shard(JobQueue):
 
     def _apply_dead_letter_removed(self, entry: DeadLetterRemoved) -> None:
         self._require_transition(entry.job, entry)
-        self.steps.remove(self.dead.pop(entry.job))
+        self._remove_dead_letter(entry.job)
 
     def _apply_schedule_set(self, entry: ScheduleSet) -> None:
         self.schedule_table.put(entry, Version(self.epoch, self.last_index))
@@ -472,6 +494,7 @@ class Shard(JobQueue):
             child = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
             child.parent, child.target = entry.job, member
             self.dead.pop(job, None)  # a dead letter of an earlier broadcast with the same keyed id
+            self.lineage.origins.pop(job, None)
             self.records[job] = child
             self._state_counts[JobState.READY] += 1
             self.bytes += child.size
@@ -551,11 +574,20 @@ class Shard(JobQueue):
         chunk = entry.chunk
         self.epoch = max(self.epoch, entry.source.term, chunk.epoch + 1)
         self.import_chunk(chunk)
+        for progress in chunk.progress:
+            self._import_progress(progress)
         keyed = {*chunk.keyed, *[job for job, _ in chunk.keyed_ids]}
         finished_ids = [*[result.job for result in chunk.results], *[job for job, _ in chunk.tombstones]]
         imported = [job for job in (*chunk.jobs, *finished_ids) if job not in keyed]
         if imported:
             self.results.mark_imported(imported)
+
+    def _import_progress(self, progress: JobProgress) -> None:
+        record = self._ensure_record(progress.job)
+        self.bytes += len(progress.checkpoint) - len(record.checkpoint)
+        record.checkpoint, record.progress_version = progress.checkpoint, progress.version
+        if record.worker is None:  # The report of a run in progress must still match the attempt number.
+            record.tries, record.attempt = progress.tries, max(record.attempt, progress.attempt)
 
     def _apply_moved(self, entry: Moved) -> None:
         if self._can_dispatch:
@@ -571,8 +603,9 @@ class Shard(JobQueue):
         """
         for job in jobs:
             if job in self.dead:
-                self.steps.remove(self.dead.pop(job))
+                self._remove_dead_letter(job)
                 continue
+            self.lineage.origins.pop(job, None)
             if self._limiter is not None:
                 self._limiter.release(job)
             packed = self.ready.pop(job, None) or self.delayed.pop(job, None)

@@ -84,6 +84,7 @@ def export_schedules(shard: Shard) -> Chunk:
         schedules=schedules,
         occurrences=[(job, task, number) for job, (task, number) in shard.occurrences.items()],
         limiter_states=limiter_states,
+        known_logs=list(shard.lineage.known.items()),
     )
 
 
@@ -152,11 +153,13 @@ class ChunkBuilder:
         )
         if job in keyed:
             chunk.keyed.append(job)
-        self.size += len(packed) + 40
+        chunk.origins += self._shard.lineage.export((job,))
+        self.size += len(packed) + 55
 
     def add_recorded(self, job: JobId) -> None:
         """Add the `JobRecord` of `job` to the chunk. For a broadcast job, also add the unfinished child jobs."""
         shard, chunk = self._shard, self.chunk
+        chunk.origins += shard.lineage.export((job,))
         children = shard.broadcasts.get(job)
         for member_job in (job, *(children.pending if children is not None else ())):
             record = shard.record_of(member_job)
@@ -177,10 +180,12 @@ class ChunkBuilder:
         self.chunk.records += other.records
         self.chunk.broadcasts += other.broadcasts
         self.chunk.keyed += other.keyed
+        self.chunk.origins += other.origins
         self.size += sum(map(_record_size, other.records))
 
     def add_dead_letter(self, record: JobRecord) -> None:
         self.chunk.dead.append(replace(record))
+        self.chunk.origins += self._shard.lineage.export((record.job,))
         self.size += _record_size(record)
 
 

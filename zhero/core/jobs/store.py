@@ -35,6 +35,7 @@ from ..schema.records import (
 from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
 from .limiter import Limiter
+from .lineage import Lineage
 from .permits import PoolKey
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
 from .schedules import ScheduleTable
@@ -87,6 +88,7 @@ class JobStore:
         self.occurrences = self.schedule_table.occurrences
         self.headers = HeaderTable()  # for the packed jobs
         self.results = ResultStore(limits)
+        self.lineage = Lineage()
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.unique = UniqueJobs(self._records)
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
@@ -506,7 +508,10 @@ class JobStore:
         if self._limiter is not None and header.limits:
             for job in jobs:
                 self._limiter.release(job)
-        count = len(jobs)
+        count, origins = len(jobs), self.lineage.origins
+        for job in jobs:
+            if job in origins:
+                del origins[job]
         for record in batch.records:
             if record.state is JobState.RUNNING:
                 self._state_counts[JobState.RUNNING] -= 1
@@ -545,6 +550,7 @@ class JobStore:
         worker = self._unassign(record)
         record.worker = worker  # keep the worker for display
         del self.records[job]
+        self.lineage.origins.pop(job, None)
         self._state_counts[record.state] -= 1
         self.bytes -= record.size
         child_outcomes: dict[Incarnation, Outcome] | None = None
@@ -571,6 +577,12 @@ class JobStore:
         if not is_completed_step:  # a completed step was already reported when it succeeded
             self.finished.append(finished_job)
         return finished_job
+
+    def _remove_dead_letter(self, job: JobId) -> JobRecord:
+        record = self.dead.pop(job)
+        self.steps.remove(record)
+        self.lineage.origins.pop(job, None)
+        return record
 
     def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
         """Release the deduplication key of a finished unique job.
@@ -607,6 +619,8 @@ class JobStore:
         records = self.peek_records()
         self._check_containers(records)
         self._check_records(records)
+        if len(self.present_jobs(self.lineage.origins)) < len(self.lineage.origins):
+            raise self._bug("the shard keeps the origin of a job that it no longer has")
         for parent, children in self.broadcasts.items():
             if any(child not in records or records[child].parent != parent for child in children.pending):
                 raise self._bug(f"a child job of broadcast {parent:032x} is missing")

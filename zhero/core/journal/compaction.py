@@ -127,6 +127,7 @@ class Compaction:
                 self.bytes += len(entry.params if isinstance(entry, Replaced) else entry.state)
         elif isinstance(entry, Imported):
             self._track_unqueued(entry.chunk)
+            changed.update(dict.fromkeys([item.job for item in entry.chunk.progress]))
             changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             changed.update(dict.fromkeys([*shard.records, *shard.dead]))
@@ -199,6 +200,9 @@ class Compaction:
         for job in shard.broadcasts:
             builder.add_broadcast(job)
         self._continue_rewrite(shard, builder)
+        for stored in builder.chunks:
+            contents = stored.contents
+            contents.origins = shard.lineage.export([*contents.jobs, *[record.job for record in contents.dead]])
         self._ready, self._delayed, self._changed, self.bytes = [], [], {}, 0
         self._size += builder.size
         self.next_chunk += len(builder.chunks)

@@ -13,11 +13,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import field
 
 from ..jobs.copy_on_write import Snapshot
+from ..jobs.lineage import log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..schema.constraints import LimitSpec
-from ..schema.entries import Entry, Put
+from ..schema.entries import Entry, Put, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import AppendEntries
@@ -82,34 +83,32 @@ class ShardLog:
     """
 
     __slots__ = (
-        *(
-            "_open_put",
-            "_open_put_bytes",
-            "chosen_replica_counts",
-            "backups",
-            "is_frozen",
-            "buffered_reports",
-            "id",
-            "is_strict",
-        ),
-        *(
-            "journal_is_late",
-            "unjournaled_entries",
-            "name",
-            "peer_count",
-            "unsent_entries",
-            "shard",
-            "snapshots",
-            "on_append",
-            "commit_waiters",
-        ),
+        "_log_id",
+        "_open_put",
+        "_open_put_bytes",
+        "backups",
+        "buffered_reports",
+        "chosen_replica_counts",
+        "commit_waiters",
+        "id",
+        "is_frozen",
+        "is_strict",
+        "journal_is_late",
         "journaled_index",
+        "name",
+        "on_append",
+        "peer_count",
+        "shard",
+        "snapshots",
+        "unjournaled_entries",
+        "unsent_entries",
     )
 
     def __init__(self, shard: Shard, term: int = 1) -> None:
         self.shard = shard
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.primary, term)
+        self._log_id = log_id_of(self.id)
         self.backups: dict[Incarnation, BackupState] = {}
         self.peer_count = 0  # number of members that could be backups
         self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
@@ -139,6 +138,7 @@ class ShardLog:
     @primary.setter
     def primary(self, primary: Incarnation) -> None:
         self.id = self.id._replace(primary=primary)
+        self._log_id = log_id_of(self.id)
 
     @property
     def term(self) -> int:
@@ -152,6 +152,7 @@ class ShardLog:
     @term.setter
     def term(self, term: int) -> None:
         self.id = self.id._replace(term=term)
+        self._log_id = log_id_of(self.id)
 
     @property
     def last_index(self) -> int:
@@ -160,6 +161,8 @@ class ShardLog:
 
     def append(self, entry: Entry) -> None:
         """Apply `entry` to the shard, and queue it for the backups and the journal."""
+        if type(entry) is Put or type(entry) is Revived:
+            entry.log_id = self._log_id
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)
         if self._open_put is not None and type(entry) is Put and self._merge_put(self._open_put, entry):
@@ -184,6 +187,7 @@ class ShardLog:
         """
         if (
             last_put.header is not entry.header
+            or last_put.log_id != entry.log_id
             or last_put.at_ms != entry.at_ms
             or last_put.due_at_ms != entry.due_at_ms
             or last_put.keyed is not entry.keyed

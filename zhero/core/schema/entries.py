@@ -17,6 +17,7 @@ from .ids import JobId
 from .members import Incarnation, ShardId
 from .records import Chunk
 from .values import Header, Outcome
+from .versions import Version
 
 
 @dataclass(slots=True)
@@ -27,6 +28,7 @@ class Put:
         due_at_ms: When the jobs are due; 0 means immediately.
         keyed: Whether the jobs have custom ids, which the shard remembers after the jobs finish.
         more: Whether more log entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
+        log_id: The log in which the jobs were enqueued. `ShardLog.append` sets it. zhero 0.2.0 sends none.
     """
 
     header: Header
@@ -35,6 +37,7 @@ class Put:
     due_at_ms: int = 0
     keyed: bool = False
     more: bool = False
+    log_id: int = 0
 
 
 @dataclass(slots=True)
@@ -148,10 +151,13 @@ class Revived:
 
     Attributes:
         target: The member that must run the job instead, if the job is part of a broadcast and its member is gone.
+        log_id: As in `Put`. A retried job gets a new origin, so that a shard which has deleted its dead letter does not
+            take the job for finished.
     """
 
     job: JobId
     target: Incarnation | None = None
+    log_id: int = 0
 
 
 @dataclass(slots=True)
@@ -163,11 +169,16 @@ class DeadLetterRemoved:
 
 @dataclass(slots=True)
 class Replaced:
-    """A waiting job got new arguments and a new due time. A `due_at_ms` of 0 means immediately."""
+    """A waiting job got new arguments and a new due time. A `due_at_ms` of 0 means immediately.
+
+    Attributes:
+        version: In a merge, the version that the arguments have in the other shard. None for a new replacement.
+    """
 
     job: JobId
     params: bytes
     due_at_ms: int = 0
+    version: Version | None = None
 
 
 @dataclass(slots=True)

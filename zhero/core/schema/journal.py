@@ -189,6 +189,7 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
         merged.records += chunk.records
         merged.broadcasts += chunk.broadcasts
         merged.keyed += chunk.keyed
+        merged.origins += chunk.origins
     merged.ready.sort(key=itemgetter(0))  # Jobs enqueued within the same millisecond have increasing ids.
     merged.ready.sort(key=lambda item: item[1][4:10])
     merged.records.sort(key=attrgetter("enqueued_at_ms"))

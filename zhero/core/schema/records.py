@@ -43,6 +43,8 @@ class JobRecord:
         crash_count: The number of members that died while they ran this job.
         ended_at_ms: For a dead letter, when its last run finished.
         checkpoint: The state that a run has saved for the next run.
+        params_version: The last replacement of the arguments.
+        progress_version: The last checkpoint or retry since that replacement.
     """
 
     job: JobId
@@ -63,6 +65,8 @@ class JobRecord:
     crash_count: int = 0
     ended_at_ms: int = 0
     checkpoint: bytes = b""
+    params_version: Version = NO_VERSION
+    progress_version: Version = NO_VERSION
 
     @property
     def is_completed_step(self) -> bool:
@@ -88,6 +92,17 @@ class JobRecord:
         """The total size of the arguments, carried headers, checkpoint and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
         return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + result
+
+
+@dataclass(slots=True)
+class JobProgress:
+    """The progress that a job has made in another shard. The fields are those of `JobRecord`."""
+
+    job: JobId
+    version: Version
+    checkpoint: bytes
+    tries: int
+    attempt: int
 
 
 @dataclass(slots=True)
@@ -257,6 +272,9 @@ class Chunk:
         tombstones: The ids of recently finished jobs, each with its expiry time.
         epoch: The epoch of the shard.
         limiter_states: The states of the rate limits that will not allow another job to start for a long time.
+        origins: For each job and dead letter, the id of the log and the index of the entry that enqueued it.
+        known_logs: The id and the last known index of each log that the shard has absorbed. See `jobs/lineage.py`.
+        progress: In an `Imported` entry, the newer progress of jobs that the shard already has.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -273,6 +291,9 @@ class Chunk:
     tombstones: list[tuple[JobId, int]] = field(default_factory=list[tuple[JobId, int]])
     epoch: int = 0
     limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
+    origins: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
+    known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    progress: list[JobProgress] = field(default_factory=list[JobProgress])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -282,6 +303,7 @@ class Chunk:
     def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the shard-wide state from `other`: schedules, occurrences and rate limiter states."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
+        self.known_logs = other.known_logs
 
     def all_job_ids(self) -> list[JobId]:
         """Return the id of every job in the chunk, except tombstones. The list may contain duplicates."""
@@ -374,6 +396,7 @@ class Chunk:
             keyed=[job for job in self.keyed if includes(job)],
             results=[item for item in self.results if includes(item.job)],
             keyed_ids=[item for item in self.keyed_ids if includes(item[0])],
+            origins=[item for item in self.origins if includes(item[0])],
         )
 
 

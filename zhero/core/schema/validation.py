@@ -48,6 +48,7 @@ from .entries import (
     Put,
     Replaced,
     RetryAt,
+    Revived,
     ScheduleAdvanced,
     ScheduleSet,
 )
@@ -234,7 +235,7 @@ def is_valid_entry(entry: Entry) -> bool:
     """
     match entry:
         case Put():
-            return is_valid_header(entry.header) and _is_name(entry.header.task)
+            return is_valid_header(entry.header) and _is_name(entry.header.task) and entry.log_id >= 0
         case Assigned():
             return not entry.limiter_states or _are_valid_limiter_states(entry.limiter_states)
         case Done() | DeadLettered() | BroadcastStarted():
@@ -242,7 +243,9 @@ def is_valid_entry(entry: Entry) -> bool:
         case CheckpointSaved():
             return len(entry.state) <= CHECKPOINT_MAX_BYTES
         case Replaced():
-            return 0 <= entry.due_at_ms <= NUMBER_MAX
+            return are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
+        case Revived():
+            return entry.log_id >= 0
         case RetryAt():
             return 0 < entry.due_at_ms <= NUMBER_MAX and _are_valid_limiter_states(entry.limiter_states)
         case ScheduleAdvanced():
@@ -280,6 +283,12 @@ def is_valid_chunk(chunk: Chunk) -> bool:
             for item in chunk.schedules
         )
         and _are_valid_limiter_states(chunk.limiter_states)
+        and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in chunk.origins)
+        and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
+        and all(
+            are_valid_numbers(*item.version, item.tries, item.attempt) and len(item.checkpoint) <= CHECKPOINT_MAX_BYTES
+            for item in chunk.progress
+        )
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
         and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
         and all(_is_timestamp(at_ms) for table in (chunk.keyed_ids, chunk.tombstones) for _, at_ms in table)
@@ -308,5 +317,7 @@ def _is_valid_record(record: JobRecord) -> bool:
         record.attempt,
         record.tries,
         record.crash_count,
+        *record.params_version,
+        *record.progress_version,
     )
     return are_valid_numbers(*numbers) and is_valid_header(record.header)

@@ -44,7 +44,7 @@ from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 
-VERSION = 3
+VERSION = 4
 _CHUNKS_TABLE = """
 CREATE TABLE portions (shelf INTEGER, number INTEGER, body BLOB NOT NULL, crc INTEGER NOT NULL,
   PRIMARY KEY (shelf, number));
@@ -63,6 +63,7 @@ SCHEMA = _OTHER_TABLES + _CHUNKS_TABLE + _ENDED_INDEX
 MIGRATIONS = {
     1: _ENDED_INDEX,  # each compaction searches for expired results
     2: _CHUNKS_TABLE + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
+    3: "",  # Records have new fields, and their defaults are right for the old rows.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 

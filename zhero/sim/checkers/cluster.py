@@ -30,6 +30,7 @@ from .job_history import JobHistories
 from .limits import LimitChecker
 from .losses import LossChecker
 from .occurrences import OccurrenceChecker
+from .origins import OriginChecker
 from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
 from .quorum import QuorumChecker
@@ -63,6 +64,7 @@ class ClusterChecker:
         self.limit_checker = LimitChecker(specs, histories, fault_history, scenario, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
+        self.origin_checker = OriginChecker()
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -81,6 +83,7 @@ class ClusterChecker:
         self.fault_history.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
+        self.origin_checker.after_step(node, step)
         self.occurrence_checker.check_due_times(node)
         if step.method != "define" and not step.is_about_jobs:
             return

@@ -1,0 +1,107 @@
+"""Copies of a shard that have changed independently agree after merging, in whatever order they merge."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.property.searching import search_settings
+from zhero.core.failover.shard_merge import ShardMerge
+from zhero.core.jobs.shard import Shard
+from zhero.core.jobs.snapshot import export_all, export_schedules
+from zhero.core.limits import Limits
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
+from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+
+HEADER = Header("t", "any", 0, result_ttl_ms=0)
+JOBS = [JobId(number) for number in range(1, 4)]
+DUE_MS = 10**9
+
+changes = st.lists(
+    st.tuples(
+        st.sampled_from(["enqueue", "replace", "checkpoint", "retry", "finish", "cancel"]),
+        st.sampled_from(JOBS),
+        st.sampled_from([b"x", b"y", b"z"]),
+    ),
+    max_size=6,
+)
+
+
+def new_log(name: str) -> ShardLog:
+    return ShardLog(Shard("delayed", Incarnation(NodeId(name.encode().ljust(16)), 1, 0), 1, Limits(backups=0)))
+
+
+def merged(name: str, *sources: ShardLog) -> ShardLog:
+    """Return a new shard into which the sources were merged one after the other."""
+    target = new_log(name)
+    for source in sources:
+        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
+            merge.add(chunk, 1_000)
+        merge.finish()
+        target.shard.check()
+    return target
+
+
+def original() -> ShardLog:
+    log = new_log("original")
+    log.append(Put(HEADER, [(job, b"first") for job in JOBS], 1_000, DUE_MS))
+    return log
+
+
+def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) -> ShardLog:
+    """Return a shard that has taken over `base` and made these changes, so long ago that its tombstones are gone."""
+    log = merged(name, base)
+    for number, (kind, job, value) in enumerate(steps):
+        if kind == "enqueue":
+            log.append(Put(HEADER, [(JobId(int.from_bytes(name.encode()) << 8 | number), value)], 1_000, DUE_MS))
+        elif log.shard.state(job) is not JobState.DELAYED:
+            continue
+        elif kind == "replace":
+            log.append(Replaced(job, value, DUE_MS))
+        elif kind == "cancel":
+            log.append(Done([job], [Outcome(Status.CANCELLED)], 1_000))
+        else:
+            log.append(Due([job]))
+            log.append(Assigned([job], log.primary))
+            if kind == "checkpoint":
+                log.append(CheckpointSaved(job, value))
+            failed = RetryAt(job, Outcome(Status.FAILED), DUE_MS, uses_retry=kind == "retry")
+            log.append(Done([job], [SUCCEEDED], 1_000) if kind == "finish" else failed)
+    log.shard.results.expire(10**8)
+    return log
+
+
+def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
+    """Return the state, arguments, used retries and checkpoint of each live job."""
+    shard, found = log.shard, {}
+    for job in list(shard.live()):
+        info, record = shard.info(job), shard.record(job)
+        found[job] = (info.state, info.params, info.tries, b"" if record is None else record.checkpoint)
+    return found
+
+
+@given(changes, changes, changes)
+@search_settings(150)
+def test_merge_is_commutative_associative_and_idempotent(a_steps, b_steps, c_steps) -> None:
+    base = original()
+    a, b, c = (changed(name, base, steps) for name, steps in (("a", a_steps), ("b", b_steps), ("c", c_steps)))
+    expected = contents(merged("all", a, b, c))
+    for first, second, third in permutations((a, b, c)):
+        assert contents(merged("in order", first, second, third)) == expected
+        assert contents(merged("grouped", first, merged("pair", second, third))) == expected
+    assert contents(merged("repeated", a, b, a, c, b)) == expected
+
+
+@given(changes, changes)
+@search_settings(300)
+def test_older_copy_never_changes_the_shard_that_followed_it(earlier_steps, later_steps) -> None:
+    older = changed("a", original(), earlier_steps)
+    newer = changed("b", older, later_steps)
+    assert contents(merged("newer first", newer, older)) == contents(newer)
+    assert contents(merged("older first", older, newer)) == contents(newer)

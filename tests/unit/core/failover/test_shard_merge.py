@@ -1,0 +1,154 @@
+"""Tests that a node which returns with old state cannot undo what the cluster has done since (P9)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.codec.values import encode
+from zhero.core.jobs import lineage
+from zhero.core.limits import Limits
+from zhero.core.schema.constraints import UniqueRule
+from zhero.core.schema.messages import HandoffChunk
+from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Enqueue, Leave, Refusal, Refused
+from zhero.core.schema.values import TaskSpec
+
+MAIL = TaskSpec("mail", result_ttl_ms=0)
+INDEX = TaskSpec("index", unique=UniqueRule(("page",), "replace"))
+SPECS = (MAIL, INDEX)
+TOMBSTONES_EXPIRED_MS = 70_000
+SMALL_STEPS = Limits(at_once_count=4, chunk_bytes=128)
+
+
+def prepared(peer: Peer, run_duration_ms: int = 5) -> Peer:
+    peer.run_duration_ms = run_duration_ms
+    peer.define(*SPECS)
+    return peer
+
+
+def owner_first(cluster: Cluster) -> list[Peer]:
+    return sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
+
+
+def replace_node(cluster: Cluster, old: Peer, name: str) -> Peer:
+    """Start a node with an empty disk, and let `old` hand everything over to it."""
+    new = prepared(cluster.start(name, old.name, has_disk=True))
+    cluster.run(3_000)
+    old.ask_and_wait(Leave(5_000), 10_000)
+    cluster.kill(old.name)
+    cluster.run(3_000)
+    return new
+
+
+def live_jobs(*peers: Peer) -> int:
+    return sum(peer.engine.shards.jobs_count for peer in peers)
+
+
+@pytest.mark.parametrize("limits", [None, SMALL_STEPS], ids=["at once", "in chunks"])
+@pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
+def test_finished_jobs_do_not_run_again_after_every_witness_was_replaced(delay_ms: int, limits: Limits | None) -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS, limits=limits, slots=0)
+    old, backup = owner_first(cluster)
+    jobs = old.put("mail", 20, delay_ms)
+    (cancelled,) = old.put("mail", 1, 2 * delay_ms)
+    cluster.run(100)
+    cluster.kill(old.name)
+    cluster.run(1_000)
+    assert backup.ask_and_wait(CancelJob(cancelled)) == ActionResult(True)
+    backup.do(lambda now_ms: backup.engine.set_capacity(4, now_ms))
+    cluster.run(TOMBSTONES_EXPIRED_MS)
+    last = replace_node(cluster, replace_node(cluster, backup, "c"), "d")
+    returned = prepared(cluster.restart(old.name, "d"))
+    cluster.run(15_000)
+    assert sorted(item.run.job for item in cluster.runs_of([*jobs, cancelled])) == jobs
+    assert live_jobs(returned, last) == 0
+
+
+def test_returning_node_contributes_the_jobs_that_its_backup_never_received() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    old, backup = owner_first(cluster)
+    replicated = old.put("mail", 3, 2_000)
+    cluster.run(100)
+    cluster.cut(old.name, backup.name)
+    only_journaled = old.put("mail", 3, 2_000)
+    cluster.run(50)
+    cluster.kill(old.name)
+    cluster.heal()
+    cluster.run(TOMBSTONES_EXPIRED_MS)
+    replace_node(cluster, backup, "c")
+    prepared(cluster.restart(old.name, "c"))
+    cluster.run(15_000)
+    assert sorted(item.run.job for item in cluster.runs_of(replicated + only_journaled)) == replicated + only_journaled
+
+
+def test_node_that_resumed_alone_drops_the_jobs_that_were_cancelled_meanwhile() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    old, backup = owner_first(cluster)
+    cancelled, wanted = old.put("mail", 2, 150_000)
+    cluster.run(100)
+    cluster.kill(old.name)
+    assert backup.ask_and_wait(CancelJob(cancelled)) == ActionResult(True)
+    cluster.run(TOMBSTONES_EXPIRED_MS)
+    cluster.kill(backup.name)
+    stale = prepared(cluster.restart(old.name))
+    cluster.until(lambda: stale.is_owner, 30_000)
+    prepared(cluster.restart(backup.name, old.name))
+    cluster.run(100_000)
+    assert [item.run.job for item in cluster.runs_of([cancelled, wanted])] == [wanted]
+
+
+def test_replaced_arguments_survive_a_takeover_from_an_older_replica() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    owner, backup = owner_first(cluster)
+
+    def index(text: str) -> Accepted:
+        call = Enqueue("index", [(cluster.new_id(), encode({"page": 1, "text": text}, "params"))], delay_ms=40_000)
+        answer = owner.ask_and_wait(call)
+        assert isinstance(answer, Accepted)
+        return answer
+
+    jobs = index("old").jobs
+    cluster.kill(backup.name)
+    cluster.run(1_000)
+    assert index("new").jobs == jobs
+    cluster.kill(owner.name)
+    stale = prepared(cluster.restart(backup.name))
+    cluster.until(lambda: stale.is_owner, 30_000)
+    prepared(cluster.restart(owner.name, backup.name))
+    cluster.run(45_000)
+    assert [item.run.params for item in cluster.runs_of(jobs)] == [encode({"page": 1, "text": "new"}, "params")]
+
+
+def test_handoff_that_breaks_off_after_a_restart_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    old, backup = owner_first(cluster)
+    (job,) = old.put("mail", 1, 2_000)
+    cluster.run(100)
+    cluster.kill(old.name)
+    cluster.run(TOMBSTONES_EXPIRED_MS)
+    deliver = cluster.deliver
+
+    def deliver_without_last_chunk(sender, endpoint, frame):
+        reliable = [replace(item, last=False) if isinstance(item, HandoffChunk) else item for item in frame.reliable]
+        deliver(sender, endpoint, replace(frame, reliable=reliable))
+
+    monkeypatch.setattr(cluster, "deliver", deliver_without_last_chunk)
+    cluster.frames.clear()
+    prepared(cluster.restart(old.name, backup.name))
+    cluster.until(lambda: any(item.chunk.mentions(job) for item in cluster.sent(HandoffChunk)), 20_000)
+    cluster.run(100)
+    cluster.kill(old.name)
+    cluster.run(30_000)
+    answer = backup.ask_and_wait(AwaitResult(job))
+    assert isinstance(answer, Refused)
+    assert answer.reason is Refusal.UNKNOWN_JOB
+
+
+def test_shard_forgets_the_log_that_it_absorbed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
+    history = lineage.Lineage()
+    history.absorb([(1, 10), (2, 20)])
+    history.absorb([(2, 5), (3, 30)])
+    assert history.known == {2: 20, 3: 30}
