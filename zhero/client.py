@@ -77,7 +77,7 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_midd
 from .views.log import sanitize_untrusted
 
 NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
-"""Calls that are never resent, because the reply to a repeat would differ from the first reply."""
+"""The types of calls that the client never resends, because a repeated call would get a different reply."""
 LONG_CALLS = (AwaitResult, CancelJob)
 """The types of *long calls*: calls whose reply arrives only when a job finishes."""
 LONG_CALL_RESEND_S = 20.0
@@ -99,7 +99,7 @@ _SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
-"""The size limit on a job's arguments up to which its enqueue call may share a network frame with other calls."""
+"""Enqueue calls share a network frame with other calls only if the job's arguments have at most this many bytes."""
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
@@ -120,7 +120,7 @@ class _InFlightCall:
 
 @dataclass(slots=True)
 class _OpenBatch:
-    """A batch of enqueue calls that has not been sent yet.
+    """A batch of enqueue calls that the client has not sent yet.
 
     Further calls with the same `batch_key` can join the batch until the asyncio task that sends it starts.
     """
@@ -150,7 +150,7 @@ class _Candidate:
 
 
 def _not_open_error() -> NotRunning:
-    return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with`")
+    return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with` in sync code")
 
 
 def _is_small(call: Enqueue) -> bool:
@@ -355,9 +355,7 @@ class Client(Hub):
             await asyncio.sleep(0)
 
     async def _switch_node(self, old: ClientConnection, pause_s: float = 0.0) -> bool:
-        """Search once for a node to replace the node behind the connection `old`.
-
-        Return whether the client has switched.
+        """Search once for another node, to replace the connection `old`. Return whether the client has switched.
 
         Concurrent callers share one search, so they resume in their original order.
         """
@@ -378,7 +376,7 @@ class Client(Hub):
         return False
 
     async def _reconnect(self, old: ClientConnection, pause_s: float) -> None:
-        """Connect to another node, if one replies, and resend to it the calls that wait for a job to finish."""
+        """Try to connect to another node. On success, resend the calls that wait for a job to finish."""
         await asyncio.sleep(pause_s)
         # Do not exclude stopping nodes if the old node is dead: a stopping node can still return results.
         excluded = [old.peer] if old is self._dead_connection else [old.peer, *self._leaving_nodes]
@@ -394,7 +392,7 @@ class Client(Hub):
         self._close_if_unused(old)
 
     def _close_if_unused(self, connection: ClientConnection) -> None:
-        """Close a connection to a previous node once no call is waiting on it."""
+        """Close the connection to a previous node as soon as no call is waiting for a reply on that connection."""
         if connection is not self._connection and all(
             call_in_flight.connection is not connection for call_in_flight in self._in_flight.values()
         ):
@@ -500,22 +498,20 @@ class Client(Hub):
         return connection, welcome
 
     def _on_disconnect(self, connection: ClientConnection, welcome: Welcome) -> None:
-        """Handle a lost connection by starting to check whether the node's process has exited."""
+        """Handle a lost connection: start a background check of whether the node's process has exited."""
         task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
         self._probes.add(task)
         task.add_done_callback(self._probes.discard)
 
     async def _probe_node(self, connection: ClientConnection, name: str) -> None:
-        """Check whether a node's port is closed. If so, fail the calls sent to that node, and stop using the node."""
+        """Check whether a node's port is closed. If it is, fail the calls sent to that node and stop using the node."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
                 self._suspect_connection = self._dead_connection = connection
             self._fail_calls(NotReached(f"node {name} is gone"), connection)
 
     async def _check_liveness(self) -> None:
-        """Ping the node with `Hello` messages while calls are in flight, and fail those calls if the node stops
-        replying.
-        """
+        """Send `Hello` messages to the node while calls are in flight. If the node stops replying, fail those calls."""
         while True:
             await asyncio.sleep(HELLO_INTERVAL_S)
             if not self._in_flight:
@@ -642,7 +638,7 @@ class Client(Hub):
                 return answer
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
-        """Return the deadline for finding another node for a call that first failed at `failed_at_s`."""
+        """Return when the client stops looking for another node for a call that first failed at `failed_at_s`."""
         # A job may run for longer than several nodes live. So for a call that waits for a job, each reply from any node
         # extends the deadline.
         if isinstance(call, LONG_CALLS):

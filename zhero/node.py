@@ -293,7 +293,7 @@ class Node(Hub):
         return dict(self._tasks)
 
     def action(self, function: F) -> F:
-        """Register a function as an action: a function that a job of the built-in task `runAction` can call by name.
+        """Register a function so that jobs of the built-in task `runAction` can call the function by its name.
 
         Example:
             ```python
@@ -420,7 +420,7 @@ class Node(Hub):
         return driver
 
     async def _stop_if_reloader(self) -> None:
-        """Stop the node if this process becomes the parent process of a development server's auto-reloader.
+        """Stop the node if this process turns out to be the auto-reloader of a development server.
 
         That happens with Flask's `app.run(debug=True)`. The parent then only watches files, and a child process serves
         the requests.
@@ -538,8 +538,9 @@ class Node(Hub):
         return self._lifecycle.stop(limit_s)
 
     def _on_fork(self) -> None:
-        """In a forked child, close the sockets and file locks of the parent's node, so that they do not outlive the
-        parent.
+        """In a forked child process, close the sockets and file locks that were inherited from the parent's node.
+
+        Otherwise they would stay open after the parent has exited.
         """
         if self._driver is not None:
             self._driver.close_in_child()
@@ -701,7 +702,7 @@ async def run_action(api: Node, action: str, **params: Any) -> Any:
 
 @task(name=WORKFLOW_TASK, description="wait for the steps of a workflow")
 async def run_flow(flow: str) -> None:
-    """Act as the task of the job that represents a whole workflow.
+    """Provide a placeholder function for the job that represents a whole workflow.
 
     The cluster normally finishes that job when the workflow's steps have finished, without running this function. If
     the function does run, it postpones the job by an hour.

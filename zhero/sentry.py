@@ -111,9 +111,10 @@ def _install() -> None:
 
 
 def _drop_job_log(event: Any, hint: Any) -> Any:
-    """Drop a Sentry event that was created from the log line of a failed job, since the failure is reported separately.
+    """Drop a Sentry event that was created from the log line of a failed job.
 
-    zhero's other error log lines still become Sentry events.
+    The middleware reports the failure itself, so the event would be a duplicate. zhero's other error log lines still
+    become Sentry events.
     """
     return None if hint and hasattr(hint.get("log_record"), JOB_FINISHED) else event
 
@@ -286,7 +287,7 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
 
 
 def _running_schedule() -> RuntimeSchedule | None:
-    """Return the `node.plan` schedule on whose behalf the current code is enqueueing a job, or None."""
+    """Return the schedule (from `node.plan`) that is enqueueing a job right now, or None if no schedule is."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
@@ -306,9 +307,10 @@ def _monitor_of(job: Context) -> dict[str, object] | None:
 
 
 def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:
-    """Return the fields of a check-in that identify a Sentry Crons monitor.
+    """Return the fields that identify a Sentry Crons monitor in a check-in.
 
-    If Sentry can express the schedule, the fields also include the configuration from which Sentry creates the monitor.
+    If Sentry supports this kind of schedule, the fields also contain the schedule, so that Sentry can create the
+    monitor automatically.
     """
     slug = re.sub(r"[^a-z0-9_-]+", "-", name.lower()).strip("-")
     if not slug or len(slug) > _SLUG_MAX_LENGTH or not name.isascii():  # a checksum keeps such names apart

@@ -202,7 +202,7 @@ class Components:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def _handle_joined(self, now_ms: int) -> None:
-        """Resume the work that waited for the node to join a cluster or to form one."""
+        """Resume the work that was postponed until this node had joined a cluster or started a new one."""
         self.placement.handle_joined(now_ms)
         self.calls.resume_deferred(now_ms)
 
@@ -253,7 +253,10 @@ class Components:
         self.calls.routing.resend_to_new_owner(now_ms)
 
     def _handle_shard_moved(self, log: ShardLog, now_ms: int) -> None:
-        """Clean up after a local shard has moved to another primary, and forward the calls that waited for its jobs."""
+        """Clean up after a local shard has moved to another primary.
+
+        Calls that were waiting for the shard's jobs are forwarded to the new primary.
+        """
         self.recovery.handle_shard_moved(log)
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":

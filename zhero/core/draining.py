@@ -1,4 +1,4 @@
-"""Graceful shutdown: the node hands its shards off, lets running jobs finish, and sends its leave message.
+"""Graceful shutdown: the node hands its shards off, lets running jobs finish, and then leaves the cluster.
 
 The shards move at once to a member that stays in the cluster (the successor). So if the process is killed later, only
 the jobs that still run on it are affected. Running jobs and the application can use the node until it has left. Clients
@@ -12,7 +12,8 @@ If no member stays, as when a whole service stops, what happens depends on the j
   node if it has jobs that would be lost, and reports how many were lost.
 
 The node keeps its replicas until their primaries have other backups, and takes part in failovers until it has left. At
-the deadline it interrupts the remaining runs and waits for them to stop, so their permits are not released early.
+the deadline, the node interrupts the jobs that are still running. It waits until they have stopped, so that they count
+against their concurrency limits until then.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ from .schema.timestamps import earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_IDLE_MS = 10_000
-"""A client that has been idle for this long is not notified of a shutdown.
+"""How long a client must be idle before a stopping node no longer notifies the client of the shutdown.
 
-Such a client moves to another node when its connection closes.
+Such a client connects to another node when it notices that its connection is closed.
 """
 LINGER_MS = 200
 """How long a stopping node waits after it has notified a client, so that requests in transit can still arrive."""
@@ -58,9 +59,10 @@ Until the node has processed the pending messages, it cannot report which jobs i
 again. The value is longer than the time for which a failover waits for the reply of a slow member.
 """
 LAST_START_PERCENT = 75
-"""The percentage of the shutdown timeout after which the node stops starting jobs that could also run later.
+"""The point in a graceful shutdown at which the node stops starting jobs, as a percentage of the timeout.
 
-A job that started after this point might be interrupted at the deadline.
+This applies only to jobs that could also run after the shutdown. A job that started after this point might be
+interrupted at the deadline.
 """
 STOP_MS = 4_000
 """How long a stopping node waits for interrupted jobs to stop. The executor stops them by force within this time."""
@@ -116,7 +118,7 @@ class Draining:
         self._expects_successor_until_ms: int | None = None
 
     def handle_client_activity(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Record that a client is active. If the node is shutting down, notify the client of that instead."""
+        """Record that a client is active. If the node is shutting down, notify the client of the shutdown instead."""
         if self._callers:
             self._notify_client(incarnation, now_ms)
             return
@@ -177,7 +179,7 @@ class Draining:
             self._until_ms = max(self._until_ms, now_ms + min(paused_ms, DEADLINE_EXTENSION_MS))
 
     def handle_member_removed(self, incarnation: Incarnation) -> None:
-        """Remove a member that is gone from the list of members that refused to take this node's shards."""
+        """Forget that a member refused to take this node's shards, because that member has died or left."""
         self._refused_by.pop(incarnation, None)
 
     def deadline_ms(self) -> int | None:
@@ -285,9 +287,7 @@ class Draining:
             log.append(Orphaned(jobs, []))
 
     def _has_staying_replica(self, log: ShardLog) -> bool:
-        """Return whether the shard has an in-sync backup that is not leaving the cluster, and so can take the shard
-        over.
-        """
+        """Return whether the shard has a backup that could take it over: one that is in sync and is not leaving."""
         members = [
             self._member_list.get(incarnation) for incarnation, item in log.backups.items() if item.acked_index >= 0
         ]
@@ -296,9 +296,8 @@ class Draining:
     def _choose_successor(self) -> Member | None:
         """Return the member that should receive this node's shards, or None.
 
-        This is normally the oldest member that is not leaving. If all members are leaving, it is the oldest member, but
-        only after this node has run all the jobs that it can. In that case, a node with a journal keeps its shards
-        instead.
+        This is normally the oldest member that is not leaving. If all members are leaving, a node with a journal keeps
+        its shards. A node without a journal first runs all the jobs that it can, and then chooses the oldest member.
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._refused_by]
@@ -338,8 +337,9 @@ class Draining:
             self._refused_by[successor] = None
 
     def _should_wait(self) -> bool:
-        """Return whether the node should delay leaving, because a job may still finish or a member may
-        take its shards.
+        """Return whether this node should wait longer before it leaves the cluster.
+
+        Waiting is useful if a job can still finish, or if another member might still take over this node's shards.
         """
         if self._assignments.is_busy or any(
             incarnation in self._member_list for log in self._shards for incarnation in log.shard.assigned_counts

@@ -92,7 +92,7 @@ class Engine:
             journal: Whether the node has a journal. If so, nothing starts before `restore` is called.
             calendar: Computes the run times of cron tasks.
             matches: Decides whether a pause rule applies to a job's arguments.
-            read_param: Reads the argument by which a limit is partitioned.
+            read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
             key_of: Computes the deduplication key of a job.
             values: Passes the results of workflow steps to later steps.
         """
@@ -162,7 +162,7 @@ class Engine:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The owner (elected leader) of the delayed queue, or None while the owner is unknown."""
+        """The elected leader, which manages the delayed queue, or None while the leader is unknown."""
         return self._ownership.owner
 
     def members(self, now_ms: int) -> list[MemberStatus]:
@@ -175,8 +175,9 @@ class Engine:
         return self._membership.heartbeat_ms
 
     def make_heartbeat(self, now_ms: int) -> Frame:
-        """Return the heartbeat to publish every `heartbeat_ms`. The runtime adds the sequence number and the loop's
-        lag.
+        """Return the heartbeat message that the runtime must publish every `heartbeat_ms`.
+
+        The runtime adds the sequence number and the lag of the event loop.
         """
         self._inspection.minutes.advance(now_ms)
         slots = 0 if self._assignments.is_closed else self._member_list.local.slots
@@ -193,7 +194,7 @@ class Engine:
         return self._replicas
 
     def is_for_other_code(self, call: Enqueue) -> bool:
-        """Return whether another member's function accepts the call's arguments, and this node's does not."""
+        """Return whether the call's arguments fit another member's version of the task, but not this node's version."""
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
         definitions = {
             member.incarnation: definition_of(member.specs[call.task])
@@ -208,11 +209,14 @@ class Engine:
         return job.has_signature and bool(candidates) and self.me.incarnation not in candidates
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return a pair (waiting node, awaited node) for each shard that cannot resume until another node acts."""
+        """Return which nodes are waiting for which other nodes, as (waiting node, awaited node) pairs.
+
+        There is one pair for each shard that cannot be served until another node acts.
+        """
         return self._placement.wait_edges()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield each known shard with its failover phase. Do not call this while the engine is handling an input."""
+        """Yield each known shard with its failover phase. Do not call this from inside another engine method."""
         return self._placement.phases(is_recovering=self._recovery.has_frozen_shards)
 
     @property
@@ -229,18 +233,21 @@ class Engine:
         self._inspection.stack_of = stack_of
 
     def set_loop_lag_source(self, lags_ms: Sequence[int]) -> None:
-        """Set where the runtime keeps its recent samples of event loop lag."""
+        """Give the engine a reference to the runtime's recent measurements of event loop lag, for the statistics."""
         self._inspection.loop_lags_ms = lags_ms
 
     def set_duration_source(self, durations: Mapping[str, Sequence[float]]) -> None:
-        """Set where the runtime keeps its histograms of run durations: as in `MemberStats`, but in seconds."""
+        """Give the engine a reference to the runtime's histograms of job durations, for the statistics.
+
+        The histograms have the format that `MemberStats` describes, but the unit is seconds.
+        """
         self._inspection.durations = durations
 
     @property
     def listening(self) -> bool:
         """Whether the engine emits routine job events, such as "started".
 
-        They cost time, and often have no subscriber.
+        These events are optional because creating them takes time, and often nothing subscribes to them.
         """
         return self._outbox.listening
 
@@ -257,7 +264,10 @@ class Engine:
         return self._process_all(now_ms)
 
     def call(self, ref: int, call: Call, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """Handle a call from the node's own process. A `Reply` with this `ref` follows, now or later."""
+        """Handle a call from the node's own process.
+
+        The answer is a `Reply` effect with the same `ref`, now or later.
+        """
         self._detect_pause(now_ms)
         if type(call) is Leave:
             self._draining.begin(ref, call, now_ms)
@@ -275,7 +285,7 @@ class Engine:
         self._calls.abandon(ref)
 
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """Handle a frame from another process. Invalid content never raises."""
+        """Handle a frame from another process. This method does not raise an exception if the frame is invalid."""
         self._detect_pause(now_ms)
         member_list, router, sender = self._member_list, self._router, frame.sender
         for message in self._membership.receive(frame, now_ms):
@@ -343,7 +353,7 @@ class Engine:
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
-        """Handle a failed journal write. After a full disk the write is retried; any other fault is permanent."""
+        """Handle a failed journal write. If the disk was full, the write is retried. Any other fault is permanent."""
         self._detect_pause(now_ms)
         self._journal.handle_fault(fault, reason)
         return self._process_all(now_ms)
@@ -360,7 +370,8 @@ class Engine:
         """Set how many unfinished jobs the executor accepts at once.
 
         Args:
-            ahead: How many of the `count` jobs the executor prefetches, beyond its slots, because jobs are short.
+            ahead: How many of the `count` jobs are prefetched. The executor accepts more jobs than it can run at once
+                if the jobs are short.
             waiting: How many running jobs are waiting for another job's result.
         """
         self._detect_pause(now_ms)
@@ -383,7 +394,7 @@ class Engine:
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_progress(self, updates: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
-        """Record the progress of running jobs. It is only for display, so the runtime may skip updates."""
+        """Record the progress of running jobs. Progress is only shown to users, so the runtime can skip updates."""
         self._detect_pause(now_ms)
         self._reports.handle_local_progress(self._assignments.handle_progress(updates))
         return self._defer_processing() if more else self.process_pending(now_ms)
@@ -399,14 +410,17 @@ class Engine:
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
-        """Record that the executor cannot stop this job, which therefore runs to its end."""
+        """Record that the executor cannot stop this job, so the job will run until it finishes."""
         self._detect_pause(now_ms)
         if self._assignments.handle_cannot_stop(job):
             self._waiters.handle_cannot_cancel(job)
         return self._process_all(now_ms)
 
     def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:
-        """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""
+        """Set the difference between the wall clock and the engine's clock (wall clock minus engine clock).
+
+        The offset is in milliseconds, and is 0 at startup.
+        """
         self._detect_pause(now_ms)
         self._member_list.pauses.wall_clock_offset_ms = offset_ms
         self._scheduler.handle_clock_change(offset_ms, now_ms)
@@ -444,7 +458,7 @@ class Engine:
         return earliest(self._job_deadline_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
-        """Return whether `tick` has work other than membership timers.
+        """Return whether `tick` has any work to do, not counting the timers for membership.
 
         Ready jobs count as work, because `tick` must report jobs whose task no member defines.
         """
@@ -518,7 +532,7 @@ class Engine:
         return outbox.drain()
 
     def _process_all(self, now_ms: int) -> list[Effect]:
-        """Run all components, after an input that may affect any of them."""
+        """Run all components. This is needed after an event that can affect any component, such as a member's death."""
         self._pending_work.cluster = True
         return self.process_pending(now_ms)
 
@@ -542,7 +556,7 @@ class Engine:
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_jobs(self, now_ms: int) -> None:
-        """Assign jobs, process reports and replicate entries until there is no more progress."""
+        """Assign jobs, process job results and replicate log entries, and repeat until nothing changes."""
         pending_work, shards, dispatcher = self._pending_work, self._shards, self._dispatcher
         is_single = False
         if not pending_work.cluster:  # While the cluster changes, it is not known yet which backups count.
@@ -587,8 +601,9 @@ class Engine:
             self._notify_skipped()
 
     def _process_queries(self, now_ms: int) -> None:
-        """Emit warnings, answer queries and advance a shutdown. This step runs last, because it needs current job
-        states.
+        """Emit warnings, answer queries and advance a graceful shutdown.
+
+        This step runs last, because it needs the current state of the jobs.
         """
         self._replication.report_degraded(now_ms)
         if self._task_tables.may_have_missing_tasks:
@@ -598,9 +613,10 @@ class Engine:
         self._pending_work.journal = True
 
     def _has_stable_primaries(self) -> bool:
-        """Return whether every shard has a primary that will keep it.
+        """Return whether every shard has a primary, and no primary is about to change.
 
-        This is never true in majority mode, where any input can grant or end the quorum lease.
+        With `partition="majority"` the result is always False, because this node can gain or lose its majority at any
+        time.
         """
         return (
             self._placement.is_idle
@@ -620,7 +636,10 @@ class Engine:
         )
 
     def _notify_skipped(self) -> None:
-        """Answer the callers that wait for a scheduled run that was skipped, as soon as the skip is replicated."""
+        """Answer the callers that are waiting for the result of a periodic task's run that was skipped.
+
+        The answer is sent as soon as the log entry for the skipped run is replicated.
+        """
         skipped, self._scheduler.skipped = self._scheduler.skipped, []
         delayed = self._shards.delayed
         if delayed is not None:
@@ -628,15 +647,15 @@ class Engine:
                 delayed.when_committed(self.limits.backups, partial(self._waiters.handle_skipped, job))
 
     def _defer_processing(self) -> list[Effect]:
-        """Return the effects that exist already, and leave the remaining work to the next `process_pending`."""
+        """Return the effects collected so far, and leave the remaining work for the next `process_pending` call."""
         self.has_more = True
         return self._outbox.drain()
 
     def _detect_pause(self, now_ms: int) -> None:
-        """Check whether this process was suspended or stalled. Every input method calls this first.
+        """Check whether this process was suspended or stalled. Every method that handles an input calls this first.
 
-        After a stall, the peers' messages are still unread, so the peers must not be suspected of being dead. The
-        delayed queue may also have a new owner.
+        After a stall, this node has not read its peers' messages yet, so it must not suspect the peers of being dead.
+        The cluster might also have elected a new leader meanwhile.
         """
         if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return

@@ -10,9 +10,9 @@ from .lazy_dataclass import dataclass
 
 MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
-"""The default time after which a node works alone if its known peers do not respond."""
+"""How long a node waits by default for its known peers to respond before it starts to work alone."""
 SUCCESSOR_WAIT_MS = 20_000
-"""The default time for which the last member to leave waits for a new member that can take over its jobs."""
+"""How long the last member waits by default, during its shutdown, for a new member that can take over its jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,8 +20,9 @@ class Limits:
     """The resource limits and durability settings of one engine.
 
     Attributes:
-        jobs_max: The maximum number of live jobs. New jobs are refused with `QueueFull` if they would exceed it, or if
-            more than `FULL_PERCENT` of it is used. Retries and occurrences are never refused.
+        jobs_max: The maximum number of unfinished jobs. New jobs are refused with `QueueFull` if they would exceed this
+            limit, or if more than `FULL_PERCENT` of the limit is used. Retries and jobs of periodic tasks are never
+            refused.
         jobs_max_bytes: The maximum total size of the arguments of live jobs, enforced like `jobs_max`.
         payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
@@ -114,11 +115,17 @@ PROFILES: dict[str, Profile] = {
 }
 
 FULL_PERCENT = 95
-"""The percentage of a node's job storage above which a primary refuses new jobs and a backup is replaced."""
+"""The usage of a node's job storage, in percent, above which the node counts as full.
+
+A full primary refuses new jobs, and a full backup is replaced by another member.
+"""
 SPARE_CAPACITY_PERCENT = 75
-"""A member may replace a full backup only if it uses at most this percentage of its own job storage."""
+"""The highest usage of job storage, in percent, at which a member can still be chosen to replace a full backup."""
 STUCK_AFTER_MS = 60_000
-"""A node whose event loop is blocked for this long stops its heartbeats, so that its peers declare it dead."""
+"""How long a node's event loop must be blocked before the node stops sending heartbeats.
+
+Its peers then declare the node dead.
+"""
 LINK_WINDOW_COUNT = 256
 """The maximum number of unacknowledged reliable messages to one member. Further messages are queued."""
 LINK_WINDOW_BYTES = 4 * MIB
@@ -128,7 +135,7 @@ LINK_FRAME_BYTES = 256 * 1024
 MEMBERS_MAX_COUNT = 2_000
 """The maximum size of the member list. Further members are not admitted."""
 TOMBSTONE_MS = 24 * 3600 * 1000
-"""How long an incarnation is remembered after it has died or left."""
+"""How long members remember the incarnation of a node that has died or left."""
 
 FREQUENCY_MIN_MS = 10
 """The shortest interval of a periodic task.
@@ -146,11 +153,11 @@ CRON_MAX_LENGTH = 400
 DURATION_MAX_MS = 10 * 365 * 24 * 3600 * 1000
 """The longest delay or interval: ten years."""
 VERSION_MAX = 2**31 - 1
-"""The highest task version. Dates such as 20260131 and Unix timestamps in seconds fit."""
+"""The highest value of a task's `version` option. It allows dates such as 20260131, and Unix timestamps in seconds."""
 RUNNING_MAX_COUNT = 1_000_000
 """The highest value of a concurrency limit."""
 LIMITS_MAX_COUNT = 10
-"""The maximum number of limits on one task."""
+"""The maximum number of concurrency limits and rate limits on one task."""
 SENSITIVE_MAX_COUNT = 100
 """The maximum number of sensitive parameters of one task."""
 UNIQUE_BY_MAX_COUNT = 100
@@ -163,9 +170,9 @@ CHECKPOINT_MAX_BYTES = 16 * 1024
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report."""
 PAUSES_MAX_COUNT = 1_000
-"""The maximum number of pause rules in a cluster, including the rules whose jobs were resumed within the last day."""
+"""The maximum number of rules that pause jobs in a cluster. A rule still counts for a day after it was lifted."""
 PAUSE_PARAMS_MAX_BYTES = 1_000
-"""The maximum encoded size of the argument filter of a pause rule."""
+"""The maximum encoded size of the argument values that select which jobs to pause."""
 TASKS_MAX_COUNT = 10_000
 """The maximum number of task definitions that a node accepts from one member."""
 NUMBER_MAX = 2**48 - 1
@@ -173,9 +180,12 @@ NUMBER_MAX = 2**48 - 1
 NAME_MAX_LENGTH = 200
 """The maximum length of the name of a task, a node or a cluster."""
 KEY_MAX_LENGTH = 200
-"""The maximum length of a custom job id that is stored. A longer id still identifies its job, but is not displayed."""
+"""The maximum length at which a custom job id is stored as text. A longer id still works, but is not displayed."""
 STEPS_MAX_COUNT = 10_000
-"""The maximum number of steps in a workflow, and the maximum length of a list for which a step runs one job each."""
+"""The maximum number of steps in a workflow.
+
+This is also the maximum length of a list if a step runs one job for each item.
+"""
 CARRIED_MAX_BYTES = 4 * 1024
 """The maximum total size of the name-value headers, such as a trace context, that are stored with a job."""
 MEMBER_TEXT_MAX_LENGTH = 400
@@ -188,16 +198,16 @@ MESSAGES_MAX_COUNT = 10_000
 CLIENTS_MAX_COUNT = 1_024
 """How many client connections a node remembers for its replies. The least recently active client is forgotten first."""
 DRAIN_TURN_MAX_MS = 5
-"""How long the driver reads incoming frames before it yields to the event loop."""
+"""The longest time that the runtime spends reading incoming frames before it yields to the event loop."""
 BLOCKED_WARN_MS = 1_000
-"""If the event loop is blocked for longer, the node logs a warning that names the blocking job."""
+"""How long the event loop must be blocked before the node logs a warning with the name of the blocking job."""
 
 CLUSTER_PATTERN = rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_MAX_LENGTH - 1}}}"
 """The pattern of valid cluster names, which are also used as file names."""
 ENTRY_MAX_BYTES = 64 * 1024
-"""The maximum size of a node's file in the runtime directory. Larger files are skipped."""
+"""The maximum size of the file that announces a node to other nodes on the same host. Larger files are skipped."""
 ENTRIES_MAX_COUNT = 10_000
-"""How many files are read from a cluster's runtime directory. The rest are skipped."""
+"""The maximum number of files to read when a node looks for other nodes on the same host. The rest are skipped."""
 
 BOUNDS: dict[str, tuple[float, float]] = {
     "workers": (0, 10_000),
@@ -212,4 +222,7 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "id_ttl": (1, 10 * 365 * 24 * 3600),
     "max_payload": (1, FRAME_MAX_BYTES - 64 * 1024),
 }
-"""The minimum and maximum of each numeric setting. Times are in seconds. A payload must fit into a frame."""
+"""The minimum and maximum of each numeric setting. Times are in seconds.
+
+The maximum payload size is chosen so that a payload fits into one network frame.
+"""

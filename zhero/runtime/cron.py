@@ -45,7 +45,10 @@ def parse_expression(value: object) -> str:
         ValueError: The expression is invalid or never matches.
     """
     if not isinstance(value, str) or not value.strip():
-        raise ValueError('give five fields (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri"')
+        raise ValueError(
+            "a cron expression must have five fields (minute, hour, day of month, month, day of week), such as "
+            '"0 9 * * mon-fri"'
+        )
     fields = value.lower().split()
     if fields[0].startswith("@"):
         if fields[0] not in _NICKNAMES or len(fields) > 1:
@@ -55,7 +58,9 @@ def parse_expression(value: object) -> str:
         raise ValueError(f"pass the time zone as a separate option: tz={value.split()[-1]!r}")
     elif len(fields) != 5:
         hint = ", without seconds; for intervals under a minute, use frequency" if len(fields) == 6 else ""
-        raise ValueError(f"give five fields (minute, hour, day of month, month, day of week){hint}")
+        raise ValueError(
+            f"a cron expression must have five fields (minute, hour, day of month, month, day of week){hint}"
+        )
     normalized = " ".join(fields)
     try:
         if next_occurrence_ms(f"{normalized} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
@@ -75,7 +80,7 @@ def parse_zone(value: object) -> str:
 
     name = "UTC" if value is UTC else getattr(value, "key", value)
     if not isinstance(name, str) or not name:
-        raise ValueError('give the name of a time zone, such as "Europe/Berlin"')
+        raise ValueError('the time zone must be a name such as "Europe/Berlin"')
     try:
         load_zone(name)
     except TaskInvalid:
@@ -165,7 +170,8 @@ def next_occurrence_ms(text: str, after_ms: int) -> int | None:
 def _next_match(fields: str, since: datetime, after: datetime) -> datetime | None:
     """Return the first time later than `after` that matches the cron fields. The search starts at `since`.
 
-    When the clocks go back, 01:30 occurs twice. `cronsim` may return the earlier one although it is already over.
+    The comparison with `after` is needed when the clocks go back. A time such as 01:30 then occurs twice, and `cronsim`
+    can return the first 01:30 although that time has passed.
     """
     try:
         from cronsim import CronSim, CronSimError  # imported late: only cron tasks need it
@@ -178,10 +184,10 @@ def _next_match(fields: str, since: datetime, after: datetime) -> datetime | Non
 
 
 def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime | None:
-    """Return the next time at which the zone's clocks match the expression, across any clock changes.
+    """Return the next time that matches the cron fields in this time zone, even if the clocks change before then.
 
-    cronsim assumes that clocks change by whole hours, which is false on Lord Howe Island. So it is given a fixed UTC
-    offset, and the search restarts at each change of the offset.
+    cronsim assumes that clocks change by whole hours, which is false on Lord Howe Island. So this function gives
+    cronsim a fixed UTC offset, and restarts the search at each change of the offset.
     """
     since, offset_at = after, after
     while True:

@@ -79,14 +79,14 @@ SNAPSHOT_INTERVAL_MS = 20
 """Minimum time between updates of the node state that the heartbeat thread publishes."""
 
 LATE_MS = 50
-"""If the timer fires this late, the driver reads received heartbeats before it processes timeouts.
+"""If the timer fires this many milliseconds late, the driver reads waiting heartbeats before it handles timeouts.
 
 Otherwise a node with a busy event loop would suspect healthy members of being dead.
 """
 YIELD_MS = 1
-"""Time for which the driver leaves the event loop to the application between two parts of a long engine operation."""
+"""Pause between two parts of a long engine operation. During the pause, the application can use the event loop."""
 HEARTBEAT_STEP_DELAY_S = 0.2
-"""Delay before the engine's deadline is recomputed after a received heartbeat that required no action.
+"""Time to wait after a routine heartbeat has arrived before the engine's next deadline is computed again.
 
 A timeout can be late by this much. Recomputing after every heartbeat would wake the process each time, and on an idle
 node in a large cluster the wake-up costs more than the computation.
@@ -95,7 +95,7 @@ node in a large cluster the wake-up costs more than the computation.
 WALL_CHECK_INTERVAL_S = 10.0
 """Maximum time between two checks of whether the system's wall clock has been changed."""
 WALL_STEP_MIN_MS = 3
-"""Smallest change of the wall clock that is reported to the engine. Cron schedules tolerate a smaller error."""
+"""Smallest jump of the wall clock that is reported to the engine. Smaller jumps do not matter to cron schedules."""
 
 CallWithParams = Enqueue | PauseJobs
 """The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
@@ -253,9 +253,9 @@ class Driver:
         )
 
     def start_as_recovery_node(self) -> None:
-        """Start as a temporary node that only hands off the jobs of a journal.
+        """Start a temporary node whose only purpose is to pass the jobs of an unused journal to other members.
 
-        Peers are notified that it will leave.
+        The node notifies its peers that it will leave soon.
         """
         self._engine.become_recovery_node()
         self.start([])
@@ -301,7 +301,8 @@ class Driver:
     def _on_written(self, ticket: int) -> None:
         """Report a finished journal write to the engine.
 
-        No further processing is scheduled, because most writes concern jobs that already run or have no waiting caller.
+        This method does not schedule `_step`. For most writes, the job is already running or no caller waits for the
+        write.
         """
         if self._running:
             now_ms, more = self.clock.now_ms(), self._step_handle is not None
@@ -371,7 +372,7 @@ class Driver:
 
     @property
     def is_in_job(self) -> bool:
-        """Whether the calling code is a job on this node, and so must not wait for the node to stop."""
+        """Whether the calling code runs inside a job on this node. Such code must not wait for the node to stop."""
         return self._executor.is_in_job
 
     @property
@@ -405,8 +406,8 @@ class Driver:
     def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine.
 
-        If the engine answers at once, its remaining work is left for later, so that the caller can submit more calls
-        before any job starts. If the caller has to wait and the node was idle, that work is done immediately.
+        If the engine answers at once, follow-up work such as starting jobs is postponed, so that the caller can submit
+        more calls first. If the caller has to wait and the node was idle, the follow-up work is done immediately.
         """
         engine, now_ms = self._engine, self.clock.now_ms()
         if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
@@ -644,9 +645,9 @@ class Driver:
         return replace(frame, messages=accepted)
 
     def _apply_effects(self, effects: list[Effect]) -> bool:
-        """Perform the actions that the engine has requested, in order. Return whether one of them starts a job now.
+        """Perform the effects (I/O operations) that the engine has requested, in order.
 
-        If a job starts, `_step` is certain to run afterwards.
+        Return True if one of the effects starts a job now. In that case `_step` is certain to run afterwards.
         """
         starts_job = False
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these

@@ -20,7 +20,7 @@ from .task import Task
 
 
 def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
-    """Validate a client's call. Return the call in a form in which argument values from the command line are parsed.
+    """Validate a client's call, and return the call with its command-line argument values parsed.
 
     Arguments for a task that this node does not have cannot be checked here, and pass through unchanged.
 

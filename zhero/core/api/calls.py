@@ -51,7 +51,7 @@ from .schedule_calls import ScheduleCalls
 
 _OWNER_CALLS = (Enqueue, StopTask, StartTask)
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
-"""The calls that the engine handles on its fast path. After any other call, the engine runs all its components."""
+"""The frequent call types that the engine handles on a fast path, without running all of its components."""
 
 
 class Calls:
@@ -245,7 +245,7 @@ class Calls:
             self.handle_call(caller, call, now_ms)
 
     def reroute(self, caller: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
-        """Forward a waiting call for the result or cancellation of `job`, because the job now has another primary."""
+        """Redirect a caller that waits for the result or the cancellation of `job` to the job's new primary."""
         if isinstance(caller, PeerCaller):
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
@@ -266,7 +266,7 @@ class Calls:
 
     @property
     def owes_answers(self) -> bool:
-        """Whether a call that changes state is still unanswered."""
+        """Whether this node has not yet answered a call that changes data, such as an enqueue call."""
         return self._replies.has_pending or bool(self._deferred) or self.routing.has_pending_changes
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:

@@ -57,7 +57,7 @@ class Inspection:
 
         Args:
             counters: The counts of each task by counter name, starting at `now_ms`.
-            orphaned_shards: Returns the shards without a primary for which this node answers.
+            orphaned_shards: Returns the shards that have lost their primary and whose jobs this node reports instead.
         """
         self._member_list = member_list
         self._shards = shards
@@ -74,7 +74,10 @@ class Inspection:
     # --- lists ----------------------------------------------------------------------------------------------------
 
     def find(self, call: FindJob, upcoming: JobInfo | None) -> JobList | Refused:
-        """Look up one job. If the job is the next run of a schedule and does not exist yet, `upcoming` describes it."""
+        """Look up one job by its id.
+
+        `upcoming` is set if the id belongs to the next run of a schedule, whose job does not exist yet.
+        """
         info = upcoming or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
@@ -116,16 +119,18 @@ class Inspection:
         return list_pages(call, [*self._orphaned_shards(), *[log.shard for log in self._shards]], upcoming, page_bytes)
 
     def _all_shards(self) -> list[Shard]:
-        """Return this node's shards, and the replicas whose primary is gone and whose jobs this
-        node reports instead.
+        """Return all shards whose jobs this node reports in queries.
+
+        These are this node's own shards, plus certain replicas of shards that have lost their primary.
         """
         return [*[log.shard for log in self._shards], *self._orphaned_shards()]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
     def count(self, upcoming_count: int) -> JobCounts:
-        """Count the jobs in each queue. `upcoming_count`, the number of future scheduled runs, is added to the delayed
-        jobs.
+        """Count the jobs in each queue.
+
+        `upcoming_count` is the number of future scheduled runs. They are counted as delayed jobs.
         """
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all_shards():
@@ -197,7 +202,10 @@ class Inspection:
         return stays_longer and backup[1].acked_index >= 0
 
     def missing(self) -> dict[str, int]:
-        """Count the ready jobs of each task that no member defines. The counts may include cancelled jobs."""
+        """Return the number of ready jobs for each task that is not defined on any member.
+
+        The numbers can include cancelled jobs.
+        """
         missing: dict[str, int] = {}
         for log in self._shards:
             for (task, _), count in log.shard.waiting_work().items():

@@ -20,9 +20,9 @@ from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 SCAN_COUNT = 2_000
 """How many jobs are examined for one page of a job listing."""
 QUICK_SCAN_COUNT = 8_000
-"""How many jobs are examined for one page of a job listing after the requested number of jobs has been found.
+"""The number of jobs to scan per page of a job listing, once the listing has reached its `limit`.
 
-The number is higher than `SCAN_COUNT` because most further jobs can be rejected cheaply.
+The number is higher than `SCAN_COUNT`, because most of the remaining jobs can be rejected cheaply.
 """
 
 Pages = Iterator[tuple[JobList, bool]]
@@ -83,7 +83,7 @@ def list_pages(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo],
 
 
 def paginate(jobs: Sequence[JobInfo], page_bytes: int) -> Iterator[tuple[list[JobInfo], bool]]:
-    """Split jobs into pages that fit into a frame. Yield each page with whether more pages follow."""
+    """Split `jobs` into pages of about `page_bytes` bytes, and yield `(page, has_more)` pairs."""
     page: list[JobInfo] = []
     size = 0
     for info in jobs:

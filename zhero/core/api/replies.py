@@ -1,4 +1,4 @@
-"""Delivery of answers to callers, either at once or when the change that they confirm is replicated."""
+"""Sends answers to callers. If a call has changed data, its answer can wait until the change is replicated."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..schema.requests import Accepted, Answer, Refusal, Refused
 
 
 class Replies:
-    """Sends answers to callers, either at once or when the change is replicated.
+    """Sends answers to callers. If a call has changed data, its answer can wait until the change is replicated.
 
     Each caller can have at most one enqueue call that waits for replication.
 

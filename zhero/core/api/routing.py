@@ -1,8 +1,8 @@
 """Forwarding of calls to the member that can answer them.
 
-A call about the delayed queue goes to the owner of that queue. A call about a job goes to all members, because there is
-no index of which primary has which job. All members except the primary reply that they do not know the job. If the
-member that should answer dies or hands its shard off, the call is sent again with a new request id.
+A call about the delayed queue goes to the owner of that queue. A call about a job goes to all members, because no index
+records each job's primary. All members except the primary reply that they do not know the job. If the member that
+should answer dies or hands its shard off, the call is sent again with a new request id.
 
 In a stable cluster, the answer "unknown job" is passed to the caller at once. Shortly after a member has joined or
 left, the job may be moving between primaries, so the call is repeated for a while.
@@ -38,15 +38,15 @@ from ..schema.requests import (
 )
 
 UNSURE_MS = 6_000
-"""How long after a member has died or left a call is retried if all members answer "unknown job".
+"""The period after the loss of a member during which calls that fail with "unknown job" are retried.
 
-During this time, the job may be moving to a new primary.
+During this period, the job might be moving to a new primary.
 """
 RETRY_MS = 250
 JOIN_GRACE_MS = 1_000
-"""How long after a member has joined a call for a result is retried if all members answer "unknown job".
+"""The period after a member joins during which requests for the result of an unknown job are retried.
 
-During this time, more members are likely to join, and one of them may have the job.
+More members are likely to join during this period, and one of them might have the job.
 """
 FIRST_REF = 1 << 48
 """The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
@@ -160,7 +160,7 @@ class Routing:
             self._retry_or_refuse(self._ref, request, now_ms)
 
     def correct_refusal(self, caller: Caller, answer: Answer) -> Answer:
-        """Return the answer to send for a call that this node has handled itself after first forwarding it.
+        """Return the final answer to a call that this node first forwarded to a member and then handled itself.
 
         A refusal becomes `NOT_ACCEPTED` if the other member may have accepted the jobs; see
         `_PendingRequest.correct_refusal`.
@@ -237,7 +237,10 @@ class Routing:
             self._forget(ref)
 
     def _forget(self, ref: int) -> _PendingRequest:
-        """Remove and return a forwarded request. If it waits for a job's result, notify the members to drop it too."""
+        """Remove a forwarded request and return it.
+
+        If the request waits for a job's result, also notify the other members that they can drop the request.
+        """
         request = self._requests.pop(ref)
         if isinstance(request.call, AwaitResult):
             for incarnation in request.awaiting:
@@ -269,11 +272,14 @@ class Routing:
         return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
 
     def expect_returning_member(self, now_ms: int) -> None:
-        """Retry calls that are answered with "unknown job" for a while, because a returning member may have the job."""
+        """Record that some jobs might be temporarily missing, because a member is returning after a restart or a stall.
+
+        For the next `UNSURE_MS`, calls that fail with "unknown job" are retried.
+        """
         self._gone_at_ms = now_ms
 
     def resend_to_new_owner(self, now_ms: int) -> None:
-        """Send the unanswered calls for the previous owner of the delayed queue to the queue's new owner."""
+        """Send unanswered calls again, this time to the member that has just become the owner of the delayed queue."""
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -312,10 +318,10 @@ class Routing:
                 self._retry_or_refuse(ref, request, now_ms)
 
     def _awaits_primary(self, request: _PendingRequest) -> bool:
-        """Return whether the request is probably waiting on the job's primary, which answers only when the job
-        finishes.
+        """Return whether the request has probably reached the job's primary and is waiting for the job to finish.
 
-        This is assumed if a responsive member has not answered, because any other member would have refused at once.
+        A member that does not have the job refuses at once. So a responsive member that has not answered is assumed to
+        be the primary.
         """
         members = (self._member_list.get(incarnation) for incarnation in request.awaiting)
         return any(

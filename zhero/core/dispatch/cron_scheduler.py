@@ -1,8 +1,8 @@
 """Scheduling of cron tasks. Each cron time runs at most once, even if the delayed queue gets a new owner.
 
-The number of an occurrence is its cron time in milliseconds since the epoch, so every owner derives the same job id for
-it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms` is recomputed from that when
-the definition, the wall clock or the owner changes.
+An *occurrence* is one scheduled run. Its number is its scheduled time in milliseconds since the epoch, so every node
+derives the same job id for it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms`
+is recomputed from that when the definition, the wall clock or the owner changes.
 
 - If occurrences were missed because no node was running, only the latest one runs, and only within `max_late_ms`.
 - Occurrences that become due while the previous one is running are skipped, with an event. With scope "all", only the
@@ -35,8 +35,8 @@ class CronScheduler:
         schedules: Returns the schedules by task name.
         append: Appends an entry to the log of the delayed queue.
         shard: Returns the shard of the delayed queue.
-        last_occurrences: The highest occurrence number that this node has seen for each task.
-        skipped: The list that receives the job ids of upcoming occurrences that will not run.
+        last_occurrences: For each task, the number of the latest scheduled run that this node has seen.
+        skipped: The list that receives the job ids of scheduled runs that are skipped.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class CronScheduler:
         self._calendar.wall_offset_ms = wall_offset_ms
 
     def next_time(self, spec: TaskSpec, schedule: ScheduleState) -> int:
-        """Return the cron time of the next occurrence, or 0 if there is none or this node cannot compute it."""
+        """Return the time of the cron task's next run, or 0 if there is no next run or this node cannot compute it."""
         return self._calendar.next_time(spec, schedule.number) or 0
 
     # --- schedules ----------------------------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ class CronScheduler:
             self._emit_scheduled(spec, now_ms)
 
     def _done_until_ms(self, spec: TaskSpec, minimum_ms: int, now_ms: int) -> int:
-        """Return the wall-clock time up to which all occurrences of a task have run or are skipped.
+        """Return a wall-clock time such that all earlier runs of the cron task have happened or were skipped.
 
         The result is at least `minimum_ms`, unless the wall clock was set back by more than `CLOCK_ROLLBACK_MAX_MS`.
         """
@@ -106,7 +106,7 @@ class CronScheduler:
         return wall_now_ms if known > wall_now_ms + CLOCK_ROLLBACK_MAX_MS else max(minimum_ms, known)
 
     def schedule_after(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> None:
-        """Schedule the next occurrence for the first cron time after `done_until_ms`."""
+        """Schedule the task's next run for the first time after `done_until_ms` that matches the cron expression."""
         schedule, time_ms = self._schedules().get(spec.name), self._calendar.next_time(spec, done_until_ms)
         due_at_ms = now_ms if time_ms is None else self._calendar.due_at_ms(spec, time_ms)
         if (
@@ -127,7 +127,10 @@ class CronScheduler:
             self._outbox.emit(TaskScheduled(spec.name, time_until(now_ms, schedule.due_at_ms), spec.cron, time_ms))
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId:
-        """Restart a stopped schedule at the first cron time after `delay_ms`, and return that occurrence's job id."""
+        """Restart the stopped schedule of a cron task, and return the job id of its next run.
+
+        The next run is at the first matching time that is more than `delay_ms` from now.
+        """
         schedule = self._schedules().get(spec.name)
         done_until_ms = self._done_until_ms(spec, self._calendar.wall_ms(now_ms) + delay_ms, now_ms)
         self.schedule_after(
@@ -161,14 +164,17 @@ class CronScheduler:
             self._append(ScheduleAdvanced(spec.header(), job, latest, now_ms, due_at_ms))
 
     def handle_occurrence_finished(self, spec: TaskSpec, number: int, now_ms: int) -> None:
-        """Skip the cron times that passed while occurrence `number` was running, and schedule the next one."""
+        """Schedule a cron task's next run after its run `number` has finished.
+
+        Runs that became due while that run was in progress are skipped.
+        """
         schedule = self._schedules().get(spec.name)
         if schedule is None or not schedule.is_waiting or schedule.number != number or spec.scope == "all":
             return
         self.skip_due(spec, now_ms, "the previous run was still running")
 
     def skip_due(self, spec: TaskSpec, now_ms: int, reason: str = "the task was paused") -> None:
-        """Skip all occurrences that are due now, and schedule the next one."""
+        """Skip all runs of the cron task that are already due, and schedule the task's next run."""
         done_until_ms = self._done_until_ms(spec, 0, now_ms)
         latest = self._calendar.latest_due(spec, done_until_ms, now_ms)
         if latest is not None:
@@ -176,7 +182,7 @@ class CronScheduler:
         self.schedule_after(spec, latest or done_until_ms, now_ms)
 
     def _skip(self, spec: TaskSpec, schedule: ScheduleState, latest: int, reason: str) -> None:
-        """Report that the occurrences up to and including the cron time `latest` will not run."""
+        """Report that the cron task's runs up to and including the time `latest` are skipped."""
         self._skipped.extend(
             {occurrence_id(spec.name, time_ms) for time_ms in (self.next_time(spec, schedule), latest)}
         )

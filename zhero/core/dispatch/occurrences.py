@@ -1,7 +1,8 @@
 """Removal of scheduled runs that their schedule has superseded.
 
-Each side of a network partition creates its own occurrences of a periodic task. When the partition heals, the schedule
-with the higher occurrence number wins, and an older occurrence is dropped if it has not started.
+During a network partition, each group of nodes creates its own scheduled runs (*occurrences*) of a periodic task. When
+the partition heals, the schedule with the higher occurrence number wins, and an older occurrence is dropped if it has
+not started.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ..schema.values import JobState
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
-    """Remove those `jobs` that are outdated scheduled runs and have never started.
+    """Remove each job in `jobs` that is an outdated scheduled run and has never started.
 
     A scheduled run is outdated if its schedule has already advanced to a later run.
     """

@@ -2,8 +2,8 @@
 
 The rules apply job by job:
 
-- A job that has finished on either side is finished. A dead letter on either side stays a dead letter, unless the other
-  side has retried the job since.
+- A job that has finished in either shard is finished. A dead letter in either shard stays a dead letter, unless the job
+  has been retried in the other shard since.
 - An assigned job stays with its worker. If two workers hold the same job, both run it, and the primary accepts the
   result of one.
 - A waiting at-most-once job of an unreachable primary may have started there. The job is *in doubt*, and does not start
@@ -54,7 +54,7 @@ _WAITING = (JobState.READY, JobState.DELAYED)
 _NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
 _LIVE = (*_NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
-"""The statuses with which a run can turn its job into a dead letter."""
+"""The statuses of a failed attempt that can make the job a dead letter."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
 
@@ -142,9 +142,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
 
 
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> None:
-    """Mark a local workflow step as succeeded, because the same step has succeeded in the shard that
-    is being merged.
-    """
+    """Mark a local workflow step as succeeded, because the step has already succeeded in the imported shard."""
     assert record.outcome is not None
     if log.shard.state(record.job) in _NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
@@ -152,7 +150,7 @@ def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> No
 
 
 def _set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
-    """Set the arguments of a workflow step that is still waiting in this shard but has started under another primary.
+    """Set the arguments of a waiting workflow step, because another primary has already started the same step.
 
     `params` includes the results of the earlier steps.
     """
@@ -166,8 +164,10 @@ def _accept_all(job: JobId) -> bool:
 
 
 def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
-    """Unblock the at-most-once jobs that an unreachable primary might have started, if `chunk` shows that
-    it did not.
+    """Unblock the at-most-once jobs that `chunk` shows as never started.
+
+    These jobs were blocked because their former primary was unreachable and might have started them. `chunk` contains
+    that primary's state.
     """
     shard = log.shard
     if not shard.count(JobState.DOUBTFUL):
@@ -182,17 +182,18 @@ def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
 def _target_node(record: JobRecord) -> NodeId | None:
     """Return the node id of `record.target`, or None.
 
-    The target is the only member that may run the job, or the former primary that may have started an at-most-once job.
+    For a job of a broadcast, the target is the member that must run the job. For a blocked at-most-once job, the target
+    is the former primary that might have started the job.
     """
     return None if record.target is None else record.target.node
 
 
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:
-    """Return whether a failed outcome from the merged shard may be outdated, and so must not finish the local job.
+    """Return whether to ignore a failure in the imported shard, because the job might have been retried here since.
 
-    The failure has also created a dead letter, which is merged separately and includes the attempt number. The outcome
-    alone does not show whether the failure came before or after a local retry. This rule does not apply to broadcasts
-    and their child jobs, because these finish together.
+    The outcome alone does not show whether the failure came before or after a local retry. But the failure has also
+    created a dead letter, which includes the attempt number and is merged separately. Jobs of broadcasts are never
+    ignored in this way, because they finish together.
     """
     record = shard.records.get(job)
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
@@ -201,20 +202,23 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
 
 
 def _supersedes_dead_letter(shard: Shard, dead: JobRecord) -> bool:
-    """Return whether the job in `shard` was retried after the attempt that created the dead letter `dead` elsewhere."""
+    """Return whether the job in `shard` is more recent than `dead`, the same job's dead letter in another shard."""
     record = shard.records.get(dead.job)
     return record is not None and _is_newer_than_dead_letter(record, dead)
 
 
 def _is_newer_than_dead_letter(record: JobRecord, dead: JobRecord) -> bool:
-    """Return whether the job in `record` was restarted or requeued after the attempt that created the dead letter."""
+    """Return whether the job in `record` was retried after the attempt that created the dead letter `dead`."""
     if record.parent or record.attempt < dead.attempt:
         return False
     return record.attempt > dead.attempt or record.worker is None  # otherwise the failed run itself is still assigned
 
 
 def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> None:
-    """Finish the local jobs that have already finished in the shard that is being merged, and their child jobs."""
+    """Finish the local jobs that have already finished in the imported shard.
+
+    If such a job is a broadcast, also finish its job on each member.
+    """
     outcomes: dict[JobId, Outcome] = {}
     for job in finished:
         children = log.shard.broadcasts.get(job)
@@ -227,9 +231,7 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
 
 
 def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[JobId]) -> BroadcastRecord:
-    """Return a copy of an imported broadcast that includes the outcomes of the child jobs that finished
-    on this shard.
-    """
+    """Return a copy of an imported broadcast, updated with the outcomes of its jobs that finished in this shard."""
     ended = list(broadcast.finished)
     for child, member in broadcast.pending:
         if child not in live:
@@ -252,12 +254,13 @@ def adopt_reported(
     source: ShardId,
     now_ms: int,
 ) -> None:
-    """Update a shard after a failover, from a worker's complete list of the jobs that the shard `source` assigned to
-    it.
+    """Update a shard after a failover, so that the shard matches the jobs that `worker` has reported.
+
+    `assignments` is the worker's complete list of the jobs that it received from the old shard `source`.
 
     Args:
-        expected_jobs: The jobs that `source` shows as assigned to the worker. If the worker does not list such a job,
-            the job never reached the worker, and is requeued.
+        expected_jobs: The jobs that are assigned to the worker according to `source`. If the worker does not list such
+            a job, the job never reached the worker, and is requeued.
     """
     shard = log.shard
     reported = {assignment.run.job: assignment for assignment in assignments}
@@ -287,9 +290,10 @@ def adopt_reported(
 
 
 def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
-    """Return a chunk with one job that only its worker knows, so that the job can be imported into a shard.
+    """Build a chunk from a job that a worker has reported, so that the job can be imported into a shard.
 
-    This happens if the job had no replicas, or was assigned on the other side of a network partition.
+    This is needed if the new primary does not know the job. Either the job had no replicas, or it was assigned on the
+    other side of a network partition.
     """
     run = assignment.run
     record = JobRecord(
@@ -309,7 +313,7 @@ def requeue_jobs_of(
     final_state: MemberState | None,
     is_progress_unknown: bool = False,
 ) -> None:
-    """Requeue the jobs of a member that is gone, or finish those that cannot run again.
+    """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
 
     Args:
         final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
@@ -350,8 +354,9 @@ def requeue_jobs_of(
 
 
 def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
-    """Move the jobs that are assigned to or reserved for a member to its new incarnation, after the member has
-    rejoined.
+    """Transfer a member's jobs from its `previous` incarnation to its `current` one after the member has rejoined.
+
+    This covers the jobs that are assigned to the member or reserved for it.
     """
     shard = log.shard
     if previous in shard.assigned_counts or previous in pinned_members(shard):
@@ -359,7 +364,7 @@ def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarna
 
 
 def pinned_members(shard: Shard) -> set[Incarnation]:
-    """Return the members for which the shard has jobs that no other member may run."""
+    """Return the members for which jobs in the shard are reserved, as in a broadcast."""
     members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 

@@ -57,13 +57,14 @@ from .returns import send_shard
 from .shard_merge import ShardMerge
 
 ELECTION_TIMEOUT_MS = 500
-"""Time to wait for the other backups to report the positions of their replicas."""
+"""How long a backup waits for the other backups to report how many log entries their replicas have."""
 REELECTION_MS = 2_500
-"""Time after which the backups repeat the election if the winner has not taken over."""
+"""How long the backups wait for the elected backup to take a shard over before they repeat the election."""
 RETURN_TIMEOUT_MS = 10_000
 """How long a backup waits for a restarted primary to resume its shard, before the backup retries the takeover.
 
-The timeout is needed because a primary of an earlier release cannot resume from a replica that is sent back to it.
+The backup sends its replica to the primary, but a primary that runs an earlier zhero release cannot use that replica.
+Without the timeout, the backup would wait for ever.
 """
 JOB_CHUNK_FACTOR = 4
 """The size of a chunk of jobs in a takeover, as a multiple of `Limits.chunk_bytes`.
@@ -71,7 +72,7 @@ JOB_CHUNK_FACTOR = 4
 Importing such a chunk takes a few milliseconds.
 """
 RESULT_CHUNK_WAIT_MS = 50
-"""During a takeover, the maximum time to wait for one chunk of job results to be replicated before importing the next.
+"""How long a takeover waits at most for one chunk of job results to be replicated before it imports the next chunk.
 
 The wait prevents other log entries from queueing up behind the results.
 """
@@ -80,7 +81,7 @@ ReportHandler = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
 
 @dataclass(slots=True)
 class _PendingTakeover:
-    """The progress of one takeover.
+    """The state of one attempt by this node to take over the shard of another primary.
 
     Attributes:
         since_ms: When the current step began.
@@ -132,10 +133,13 @@ class _Import:
 
 
 class Takeover:
-    """Takes over the shards of primaries that are gone, and answers other nodes' queries about such shards.
+    """The component that takes over the shards of primaries that have died or left.
+
+    It also answers the queries of other nodes about such shards.
 
     Args:
-        become_owner: Makes this node the owner of the delayed queue with the given term, and returns the queue's shard.
+        become_owner: Makes this node the leader that manages the delayed queue, with the given term, and returns the
+            queue's shard.
         on_reports: Applies the job results that a worker has reported to a local shard.
     """
 
@@ -176,20 +180,19 @@ class Takeover:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a takeover is in progress, so that this node may hold the only copy of a shard."""
+        """Whether this node is taking over a shard. If so, this node might have the only copy of that shard."""
         return bool(self._pending)
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is no takeover work: no replica lacks a primary, no reply is deferred, and this node is not
-        leaving.
+        """Whether this component has nothing to do.
+
+        This is the case if every replica has a live primary, no reply is postponed, and this node is not leaving.
         """
         return not (self._pending or self._imports or self._deferred_queries or self.expected or self.is_closed)
 
     def contains_job(self, job: JobId) -> bool:
-        """Return whether the job is in a local replica whose primary is gone and which no node has fully taken over
-        yet.
-        """
+        """Return whether `job` is in a local replica that has lost its primary and is still waiting for a takeover."""
         return any(
             (replica := self._replicas.get(shard_id)) is not None and job in replica.shard
             for shard_id in (*self._pending, *self.expected)
@@ -201,16 +204,18 @@ class Takeover:
         return [replica.shard for replica in replicas if replica is not None]
 
     def is_pending(self, name: str) -> bool:
-        """Return whether this node has a replica that lacks a primary, for a shard of the kind `name` ("own" or
-        "delayed").
+        """Return whether this node has a replica of the given kind whose primary is gone.
+
+        `name` is "own" for a member's local queue, or "delayed" for the delayed queue.
         """
         return any(shard_id.name == name for shard_id in (*self._pending, *self.expected))
 
     def shards_without_primary(self) -> Iterator[Shard]:
-        """Yield the local replicas whose primary is gone and whose jobs this node must include in listings and counts.
+        """Yield the replicas without a primary that this node must include in job listings and counts.
 
-        Only one backup reports each shard: the backup that is importing the shard or, before the import starts, the
-        backup with the lowest incarnation. Jobs that are already imported have been removed from the replica.
+        Only one backup reports each such shard, so that no job is counted twice. This is the backup that is importing
+        the shard. Before the import starts, it is the backup with the lowest incarnation. Jobs that are already
+        imported have been removed from the replica.
         """
         for shard_id in dict.fromkeys((*self._pending, *self.expected)):
             replica = self._replicas.get(shard_id)
@@ -256,7 +261,10 @@ class Takeover:
             pending.positions.pop(incarnation, None)
 
     def start(self, shard_id: ShardId, now_ms: int) -> None:
-        """Start electing the backup that takes over a shard whose primary is gone or has a blocked event loop."""
+        """Start the election that decides which backup takes over a shard.
+
+        The shard's primary is gone, or its event loop is blocked.
+        """
         if shard_id in self._pending:
             return
         replica = self._replicas.get(shard_id)
@@ -284,7 +292,10 @@ class Takeover:
             self._outbox.send_reliable(sender, self._replicas.position_of(message.shard_id))
 
     def process_pending(self, now_ms: int) -> None:
-        """Advance each takeover as far as possible, and retry the replies to other nodes that were deferred."""
+        """Advance each takeover as far as possible.
+
+        Also try again to answer the queries that this node has postponed.
+        """
         if self.is_closed:
             self.finish_imports(now_ms)
         for shard_import in [
@@ -358,9 +369,7 @@ class Takeover:
                 pending.elected = winner
 
     def _must_wait(self, shard_id: ShardId) -> bool:
-        """Return whether this node must wait before it imports a replica, although all members have replied to its
-        query.
-        """
+        """Return whether this node must delay the import of a replica, even though all members have replied."""
         member = self._member_list.get_by_node(shard_id.primary.node)
         if self._majority.is_enabled and member is not None and member.incarnation.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
@@ -384,7 +393,7 @@ class Takeover:
         return Phase.AGREEING if pending.elected is None else Phase.DEFERRING
 
     def blocked_nodes(self) -> list[NodeId]:
-        """Return the nodes whose shards this node is going to take over, but cannot import yet."""
+        """Return the former primaries whose shards this node will take over, but cannot import yet."""
         return [
             shard_id.primary.node
             for shard_id, pending in self._pending.items()
@@ -392,7 +401,7 @@ class Takeover:
         ]
 
     def _has_elected_started(self, shard_id: ShardId, pending: _PendingTakeover) -> bool:
-        """Return whether the backup that was elected to take over the shard has started to import it."""
+        """Return whether the backup that won the election for a shard has started to import the shard."""
         return (
             shard_id in self._assignments.moves.partial
             and self._assignments.moves.resolve(shard_id).primary == pending.elected
@@ -401,7 +410,7 @@ class Takeover:
     # --- import -------------------------------------------------------------------------------------------------------
 
     def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
-        """Continue a takeover after the members have reported which of the shard's jobs they have.
+        """Continue a takeover after all members have reported which jobs of the shard they are working on.
 
         The shard is imported now, or as soon as the old primary has certainly stopped working.
         """
@@ -425,7 +434,7 @@ class Takeover:
     def _abandon(self, shard_id: ShardId) -> None:
         """Abandon a takeover and drop the replica.
 
-        If the primary is alive, notify the members that it keeps the shard.
+        If the primary is alive, notify all members that the primary keeps the shard.
         """
         self._pending.pop(shard_id, None)
         self._replicas.drop(shard_id)
@@ -497,10 +506,9 @@ class Takeover:
             shard.remove_jobs([*shard.live(), *shard.dead])
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
-        """Return whether the backups of `log` will receive newly imported jobs before they learn that the import is
-        done.
+        """Return whether imported jobs will reach the backups of `log` before the announcement that the import is done.
 
-        This is not the case while a backup is receiving a snapshot, or is about to receive a large snapshot.
+        The result is False while a backup is receiving a snapshot, or is about to receive a large snapshot.
         """
         backups = [backup for incarnation, backup in log.backups.items() if incarnation in self._member_list]
         if backups:
@@ -564,9 +572,7 @@ class Takeover:
             self._outbox.emit(JobsInDoubt(self._member_list.name_of(shard_import.shard_id.primary), len(in_doubt)))
 
     def finish_imports(self, now_ms: int, shard_id: ShardId | None = None) -> None:
-        """Import all remaining chunks of the replicas that are being taken over, or only those of
-        `shard_id` if given.
-        """
+        """Complete all running imports of replicas immediately. If `shard_id` is given, complete only that import."""
         for source_id, shard_import in list(self._imports.items()):
             if shard_id in (None, source_id):
                 while self._merge_next_chunk(shard_import, now_ms):
@@ -574,13 +580,14 @@ class Takeover:
                 self._announce_import(shard_import)
 
     def has_query_result(self, shard_id: ShardId) -> bool:
-        """Return whether the takeover of a shard has all replies that it needs, and only waits to start the import."""
+        """Return whether all members have replied to the query for a takeover, so that only the import remains."""
         pending = self._pending.get(shard_id)
         return pending is not None and pending.query_result is not None
 
     def start_waiting_import(self, shard_id: ShardId, now_ms: int) -> None:
-        """Start importing the replica of `shard_id`, if the import was waiting for this node to resume
-        its own shard.
+        """Start a postponed import of the replica `shard_id`.
+
+        The import was postponed because changes to this node's destination shard were suspended.
         """
         pending = self._pending.get(shard_id)
         if pending is not None and pending.query_result is not None:
@@ -599,10 +606,10 @@ class Takeover:
         *,
         more: bool = False,
     ) -> None:
-        """Announce that the queried shard is now part of `target`, and update its jobs from the members' replies.
+        """Announce that a shard was merged into `target`, and record which workers have the shard's jobs.
 
-        A job that a worker has reported stays assigned to that worker. An assigned job that no live worker has reported
-        is requeued or finished.
+        The members' replies in `query` list these jobs. A job that a worker has reported stays assigned to that worker.
+        An assigned job that no live worker has reported is requeued or finished.
 
         Args:
             assigned_by_worker: The jobs that the queried shard shows as assigned to each worker.
@@ -646,10 +653,11 @@ class Takeover:
             self._outbox.send_reliable(member.incarnation, moved)
 
     def requeue_orphans(self, target: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
-        """Requeue or finish the jobs in `target` that are assigned to, or reserved for, members that are gone.
+        """Requeue the jobs in `target` that belong to members that have died or left.
 
-        Results that those members sent while the shard was suspended are applied first, so finished jobs do not run
-        again.
+        This covers the jobs that are assigned to such a member or reserved for it. Jobs that cannot run again are
+        finished instead. If such a member sent results while the shard was suspended, these results are applied first,
+        so that finished jobs do not run again.
 
         Args:
             only_node: If given, handle only the jobs of earlier incarnations of the node with this id.
@@ -675,7 +683,7 @@ class Takeover:
                 reassign_after_rejoin(target, incarnation, current)
 
     def handle_late_reply(self, query: RecoveryQuery, sender: Incarnation, now_ms: int) -> None:
-        """Apply a member's list of assigned jobs that arrived only after the shard had got its new primary."""
+        """Handle a member's list of assigned jobs that arrives late, when the shard already has a new primary."""
         self.finish_imports(now_ms, query.shard_id)
         target = self._shards.get(self._assignments.moves.resolve(query.shard_id))
         if target is None or target.is_frozen:
@@ -692,7 +700,7 @@ class Takeover:
     # --- queries from other nodes -------------------------------------------------------------------------------------
 
     def handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
-        """Reply to a node that asks which jobs of a shard this node has, or defer the reply.
+        """Answer a query that asks which jobs of a shard this node is working on, or postpone the answer.
 
         The sender either wants to take the shard over, or is checking whether it is still the shard's primary.
         """
@@ -748,10 +756,10 @@ class Takeover:
         send_shard(self._outbox, primary, shard_id, replica.shard, now_ms, replica.last_index)
 
     def _find_longer_replica(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
-        """Return the id of a local replica that is more recent than the journal of the restarted primary `sender`, or
-        None.
+        """Return the id of a local replica that has newer data than the journal of the restarted primary `sender`.
 
-        The replica may come from a later incarnation of that primary, which the primary's journal has not recorded.
+        Return None if there is no such replica. The replica can belong to a later incarnation of `sender` that is
+        missing from the sender's journal.
         """
         shard_id = (
             message.shard_id
@@ -775,15 +783,16 @@ class Takeover:
     def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
         """Find the shard that now contains the jobs of `shard_id`.
 
-        A node is done with the shard of its earlier incarnation before it starts the shard of a later incarnation. A
-        complete replica of the later shard therefore replaces the earlier shard, unless the replica comes from a
-        damaged journal.
+        Usually the move was announced. Otherwise it can be inferred, because a node resumes or hands off its old shard
+        before it starts a shard under a later incarnation. So a complete replica of the later shard replaces the
+        earlier shard, unless the replica comes from a damaged journal.
 
         Args:
             infer: Whether to apply that rule. Pass False if the shard's own primary is asking.
 
         Returns:
-            The id of that shard, or None; and whether this node has a replica of that shard whose primary is gone.
+            A pair. The first item is the id of the shard that was found, or None. The second item is True if that
+            shard's primary is gone and this node has a replica.
         """
         into = None if shard_id in self._assignments.moves.partial else self._assignments.moves.resolve(shard_id)
         if not infer or into is None or (into != shard_id and into.primary in self._member_list):
@@ -811,7 +820,7 @@ class Takeover:
         self._queries.cancel(shard_id)
 
     def reset_after_rejoin(self) -> None:
-        """Restart all takeovers and drop the replicas of live primaries, after this node has rejoined.
+        """After this node has rejoined, restart all takeovers and drop the replicas whose primaries are alive.
 
         The connections to the other members were reset, so messages may have been lost.
         """

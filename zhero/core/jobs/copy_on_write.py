@@ -92,7 +92,7 @@ class Snapshot:
             self._preserve(entry.jobs)
 
     def _mark_new(self, jobs: list[JobId]) -> None:
-        """Record that these jobs were added after the snapshot began, so that the snapshot ignores changes to them."""
+        """Record that these jobs were added after the snapshot began. The snapshot ignores changes to such jobs."""
         # An id can be reused after its job has finished. Keep the original that was saved for the earlier job.
         if not self._original_packed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._original_packed]

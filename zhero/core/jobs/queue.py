@@ -33,7 +33,10 @@ from .store import JobStore
 from .uncommitted import UncommittedGroup, UncommittedJobs
 
 STALE_MAX_COUNT = 1000
-"""Number of outdated job ids that a queue may hold before it is pruned, in addition to one for each live job."""
+"""The number of outdated job ids that a queue tolerates.
+
+The outdated ids are removed when the queue is longer than this number plus twice the number of unfinished jobs.
+"""
 
 
 IsPaused = Callable[[str, bytes], bool]
@@ -80,9 +83,9 @@ class JobQueue(JobStore):
     def _take_limited(
         self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey]
     ) -> list[JobId]:
-        """Return up to `count` jobs that have acquired their permits.
+        """Return up to `count` jobs that their concurrency and rate limits allow to start.
 
-        `jobs` are tried first. Each job that gets no permit is replaced by another job from the ready queues.
+        The jobs in `jobs` are tried first. If a limit blocks a job, another job from the ready queues is tried instead.
         """
         assert self._limiter is not None
         taken: list[JobId] = []
@@ -98,9 +101,9 @@ class JobQueue(JobStore):
             self._limiter.set_limits(limits)
 
     def admit_limited(self, read_param: ReadParam, now_ms: int) -> bool:
-        """Move the jobs whose limits have a free permit to the ready queues, and return whether any job was moved.
+        """Move the jobs that their limits now allow to start to the ready queues. Return whether any job was moved.
 
-        `read_param` reads the argument by which a limit is partitioned.
+        `read_param` reads the value of a limit's `by` argument from a job's encoded arguments.
         """
         limiter = self._limiter
         if limiter is None or limiter.is_idle(now_ms):
@@ -116,7 +119,7 @@ class JobQueue(JobStore):
         return has_admitted
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the rate limiter states that must be replicated after `jobs` were taken for assignment."""
+        """Return the states of the rate limits of `jobs`, which are about to be assigned, for replication."""
         return [] if self._limiter is None else self._limiter.limiter_states_of(jobs)
 
     def block_limits_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
@@ -141,44 +144,44 @@ class JobQueue(JobStore):
         return self._ready_queues.has_broadcasts
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the task name and definition of each kind of broadcast job that is ready."""
+        """Return the (task name, task definition) pairs of the ready broadcast jobs."""
         return self._ready_queues.broadcast_work()
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return the ready broadcast jobs whose task and definition are in `runnable`.
 
-        The caller must create their child jobs immediately.
+        The caller must immediately split each broadcast into one job per member.
         """
         return self._ready_queues.take_broadcasts(runnable)
 
     @property
     def pinned_members(self) -> list[Incarnation]:
-        """The members that may have ready child jobs of a broadcast."""
+        """The members for which a broadcast has queued a job. Some of these jobs might no longer be ready."""
         return self._ready_queues.pinned_members
 
     def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
-        """Count the ready jobs that only `member` may run, by task and definition.
+        """Count the ready jobs that are reserved for `member`, for each task and code version.
 
-        Cancelled jobs may be counted too.
+        The counts can include cancelled jobs.
         """
         return self._ready_queues.pinned_work(member)
 
     def pinned_to(self, member: Incarnation) -> list[JobRecord]:
-        """Return the records of the ready jobs that only `member` may run."""
+        """Return the records of the ready jobs that are reserved for `member`, as in a broadcast."""
         records = [self._records.get(job) for job in self._ready_queues.pinned_to(member)]
         return [record for record in records if record is not None and record.target == member]
 
     def waiting_work(self) -> dict[WorkKey, int]:
-        """Count the jobs in the ready queues by task and definition, and update `has_queued`.
+        """Count the jobs in the ready queues for each task and code version, and update `has_queued`.
 
-        Cancelled jobs may be counted too.
+        The counts can include cancelled jobs.
         """
         waiting = self._ready_queues.waiting()
         self.has_queued = bool(waiting) or self._limiter is not None
         return waiting
 
     def blocked_work(self) -> dict[WorkKey, int]:
-        """Count the ready jobs that a limit blocks, by task and definition."""
+        """Count the ready jobs that a concurrency or rate limit blocks, for each task and code version."""
         return {} if self._limiter is None else self._limiter.waiting_by_work()
 
     def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
@@ -203,13 +206,11 @@ class JobQueue(JobStore):
             yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
 
     def waiting_by_limit(self) -> dict[str, int]:
-        """Count the blocked jobs by the name of the limit that blocks them. Cancelled jobs may be counted too."""
+        """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
         return {} if self._limiter is None else self._limiter.waiting_by_limit()
 
     def opens_at_ms(self) -> int | None:
-        """Return the time at which a rate limit next allows a job to start, or None if no job waits for
-        a rate limit.
-        """
+        """Return the next time at which a rate limit allows a waiting job to start, or None if no job is waiting."""
         return None if self._limiter is None else self._limiter.opens_at_ms()
 
     def next_due_ms(self) -> int | None:
@@ -327,7 +328,7 @@ class JobQueue(JobStore):
         """Move the jobs whose log entries are now committed to the ready queues, and return whether any were moved.
 
         Args:
-            commit_index: Takes a number of backups, and returns the last log index that so many backups have stored.
+            commit_index: A function that takes a number N, and returns the last log index that N backups have stored.
         """
         groups, ready = self.uncommitted.take_committed(commit_index), self.ready
         for group in groups:
@@ -336,11 +337,11 @@ class JobQueue(JobStore):
         return bool(groups)
 
     def single_ready_job(self) -> tuple[int, UncommittedGroup] | None:
-        """Return the only ready job of the shard if the fast path for single jobs can dispatch it, and otherwise None.
+        """Find the shard's only ready job, so that a fast path can dispatch it.
 
-        The result is the number of replicas that the job needs, and the group that contains the job. The job must still
-        be waiting for its log entry to be committed. Broadcasts, at-most-once jobs, jobs with limits and scheduled runs
-        do not qualify.
+        Return a pair: the number of replicas that the job needs, and the `UncommittedGroup` that contains the job.
+        Return None unless exactly one job is ready and its log entry is not committed yet. Also return None for
+        broadcasts, at-most-once jobs, jobs with limits and jobs of periodic tasks.
         """
         if self.has_queued or self._is_paused is not None:
             return None
@@ -353,7 +354,9 @@ class JobQueue(JobStore):
                 return None
 
     def take_uncommitted(self, count: int, replica_count: int, runnable: Collection[WorkKey]) -> list[JobId]:
-        """Remove and return up to `count` uncommitted jobs that wait for `replica_count` replicas, in order.
+        """Remove and return up to `count` ready jobs whose log entries are not committed yet, oldest first.
+
+        Only jobs that need exactly `replica_count` replicas are considered.
 
         The caller must assign the jobs immediately. Only ordinary jobs that were never assigned are taken. At-most-once
         jobs, scheduled runs, broadcasts, jobs with limits and jobs for a specific member keep waiting.
@@ -382,7 +385,8 @@ class JobQueue(JobStore):
     def _prune_if_needed(self) -> None:
         """Remove outdated job ids from each queue that has too many of them. Call this after adding jobs to a queue.
 
-        Taking a job removes its id from the queue. Replaying an `Assigned` log entry leaves the id in the queue.
+        An id becomes outdated when its job changes state without being taken from the queue. This happens, for example,
+        when an `Assigned` log entry is replayed.
         """
         ready_count, due_count = len(self._ready_queues), len(self._due)
         limited_count = 0 if self._limiter is None else self._limiter.size
@@ -401,7 +405,7 @@ class JobQueue(JobStore):
     # --- importing ----------------------------------------------------------------------------------------------------
 
     def import_chunk(self, chunk: Chunk) -> None:
-        """Add the jobs and other state in `chunk`, which comes from another shard, to this shard, and queue the jobs.
+        """Import the jobs and other state in `chunk` from another shard, and queue the imported jobs.
 
         Raises:
             Bug: A job in the chunk is already in this shard.

@@ -1,4 +1,4 @@
-"""The replicated state of periodic tasks: one schedule per task, and the jobs that are its occurrences.
+"""The replicated state of periodic tasks: the schedule of each task, and the jobs that the schedules have created.
 
 An *occurrence* is one scheduled run. When a schedule is due, a `ScheduleAdvanced` entry creates the job of the next
 occurrence. The next due time is then set as follows:
@@ -6,7 +6,7 @@ occurrence. The next due time is then set as follows:
 - With scope "any", the schedule waits until the job finishes. The next occurrence is due one period later (fixed
   delay), or at the next multiple of the period (fixed rate).
 - With scope "all", the `ScheduleAdvanced` entry contains the next due time.
-- For a cron schedule, the owner computes the next time and appends `ScheduleSet`. Replicas never evaluate cron
+- For a cron schedule, the elected leader computes the next time and appends `ScheduleSet`. Replicas never evaluate cron
   expressions.
 
 The table holds one schedule for each periodic task that has ever existed.
@@ -51,7 +51,7 @@ class ScheduleTable:
         old = self.by_task.get(entry.task)
         if old is not None:
             if entry.number < old.number and not (old.is_cron or entry.cron):
-                raise Bug(f"{entry} lowers the occurrence number of {old}")
+                raise Bug(f"the log entry {entry} would move the schedule {old} back to an earlier run")
             is_redefined = (old.frequency_ms, old.fixed_rate, old.cron) != (new.frequency_ms, new.fixed_rate, new.cron)
             new.running = old.running
             new.definition_version = version if is_redefined else old.definition_version
@@ -65,7 +65,7 @@ class ScheduleTable:
         schedule.stopped, schedule.stopped_version = True, version
 
     def advance(self, entry: ScheduleAdvanced) -> None:
-        """Record the start of a new occurrence."""
+        """Record that a schedule has created the job for its next run."""
         schedule = self.by_task.get(entry.header.task)
         if schedule is None or not schedule.is_waiting or entry.number <= schedule.number:
             raise Bug(f"{entry} is not valid for schedule {schedule}")
@@ -93,7 +93,7 @@ class ScheduleTable:
             schedule.due_at_ms = max(schedule.due_at_ms, deadline_after(at_ms, period))
 
     def merge(self, schedules: list[ScheduleState], occurrences: list[tuple[JobId, str, int]]) -> None:
-        """Add schedules and their live occurrences from another shard."""
+        """Import schedules from another shard, together with the unfinished jobs that these schedules have created."""
         for schedule in schedules:
             self.by_task[schedule.task] = replace(schedule)
             self.has_imports = True
@@ -104,13 +104,13 @@ class ScheduleTable:
                 schedule.number = max(schedule.number, number)
 
     def remove_job(self, job: JobId) -> None:
-        """Forget `job`, which is moving to another primary, if it is a scheduled run of a periodic task."""
+        """If a schedule created `job`, stop tracking the job, because the job is moving to another primary."""
         task, _ = self.occurrences.pop(job, ("", 0))
         if task and self.by_task[task].running == job:
             self.by_task[task].running = NO_JOB
 
     def check(self) -> None:
-        """Check that the schedules and the live occurrences agree.
+        """Check that the schedules are consistent with the unfinished jobs that they have created.
 
         Raises:
             Bug: An invariant does not hold.
@@ -118,14 +118,14 @@ class ScheduleTable:
         for schedule in self.by_task.values():
             task, number = self.occurrences.get(schedule.running, ("", 0))
             if schedule.running != NO_JOB and (task != schedule.task or self._is_future(schedule, number)):
-                raise Bug(f"{schedule} waits for an occurrence that is not live")
+                raise Bug(f"the schedule {schedule} is waiting for a job that has finished or does not exist")
         for task, number in self.occurrences.values():
             if self._is_future(self.by_task[task], number):
-                raise Bug(f"occurrence {number} of {task} is live, but its schedule has not reached it")
+                raise Bug(f"a job exists for run {number} of task {task}, but the schedule is at an earlier run")
 
     def _is_future(self, schedule: ScheduleState, number: int) -> bool:
-        """Return whether `schedule` has not reached occurrence `number` yet.
+        """Return whether run number `number` comes after the last run that `schedule` has created.
 
-        Cron occurrences are exempt, because a wrong clock may have created one ahead of its schedule.
+        For a run of a cron task, always return False, because a wrong clock can create such a run too early.
         """
         return number > schedule.number and not scheduled_at_ms(number)

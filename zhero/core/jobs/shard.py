@@ -1,8 +1,8 @@
 """The shard: a set of jobs that changes only by applying log entries in order.
 
 A job changes only in `Shard.apply`, and only by a transition that `transitions.py` lists. Every node that applies the
-same entries therefore has the same shard. Before the primary appends an entry that a race may have made obsolete, it
-asks `Shard.allows`. Applying an entry without a valid transition raises `Bug`.
+same entries therefore has the same shard. A race can make an entry obsolete, so the primary calls `Shard.allows` before
+it appends such an entry. Applying an entry without a valid transition raises `Bug`.
 
 This module defines the effect of each entry. `store.py` stores the jobs, and `queue.py` orders them.
 """
@@ -130,7 +130,10 @@ class Shard(JobQueue):
 
     @property
     def open_batch(self) -> list[Put]:
-        """The log entries of a batch of jobs whose last entry has not arrived. These jobs are not in the shard yet."""
+        """The log entries received so far for an incomplete batch of jobs.
+
+        A batch is atomic, so its jobs are added to the shard only when its last entry arrives.
+        """
         return list(self._open_batch)
 
     def _require_transition(self, job: JobId, entry: Entry) -> JobState:
@@ -191,10 +194,10 @@ class Shard(JobQueue):
             self._enqueue_ready(header, jobs)
 
     def _insert_records(self, entry: Put) -> None:
-        """Insert each job of `entry` as a `JobRecord`, because no other enqueue call can reuse the header of these
-        jobs.
+        """Insert each job of `entry` as a separate `JobRecord`, instead of storing the job as compact bytes.
 
-        The compact byte form would add the header to the header table, which never shrinks.
+        This is for jobs whose header (task and options) is unique to one enqueue call. The compact form would add that
+        header to the shard's table of headers, which never shrinks.
         """
         due_at_ms = entry.due_at_ms
         state = JobState.DELAYED if due_at_ms else JobState.READY
@@ -255,7 +258,8 @@ class Shard(JobQueue):
     def _assign_record(self, job: JobId, packed: bytes | None, entry: Assigned) -> None:
         """Assign a job to a worker, and store the assignment in the job's `JobRecord`.
 
-        `packed` is the job's compact byte form, from which the record is created, or None if the record exists.
+        If the job has no record yet, `packed` contains the job encoded as bytes, and the record is created from it.
+        Otherwise `packed` is None.
         """
         if packed is None:
             self._require_transition(job, entry)
@@ -383,8 +387,9 @@ class Shard(JobQueue):
         self._prune_if_needed()
 
     def _complete_step(self, record: JobRecord, entry: RetryAt, started_at_ms: int) -> None:
-        """Report a successful workflow step as finished. The job stays in the shard, because later steps need its
-        result.
+        """Report that a workflow step has succeeded, but keep its job in the shard.
+
+        Later steps need the job's result.
         """
         if self._limiter is not None:
             self._limiter.release(record.job)
@@ -539,8 +544,9 @@ class Shard(JobQueue):
         self._rename_member(entry.old, entry.new)
 
     def _rename_member(self, old: Incarnation, new: Incarnation) -> None:
-        """Replace a member's `old` incarnation with `new` in all jobs that are assigned to or reserved
-        for the member.
+        """Replace a member's `old` incarnation with its `new` incarnation in all jobs that refer to the member.
+
+        These are the jobs that are assigned to the member or reserved for it.
         """
         if old in self.assigned_counts:
             self.assigned_counts[new] = self.assigned_counts.pop(old) + self.assigned_counts.get(new, 0)
@@ -555,10 +561,10 @@ class Shard(JobQueue):
         self.uncommitted.rename_member(old, new)
 
     def _retarget_after_restart(self, old: Incarnation) -> None:
-        """Increase the shard's epoch after the primary has restarted, and update the jobs that only the primary may
-        run.
+        """Update the shard after its primary has restarted.
 
-        These are the unassigned child jobs of broadcasts. They move from the `old` incarnation to the new process.
+        The shard's epoch increases, so that fencing tokens increase too. Broadcasts can have unassigned jobs that are
+        reserved for the primary's `old` incarnation. These jobs are now reserved for the new process.
         """
         self.epoch += 1
         for record in (*self.records.values(), *self.dead.values()):
@@ -599,7 +605,8 @@ class Shard(JobQueue):
     def remove_jobs(self, jobs: Iterable[JobId]) -> None:
         """Remove jobs that now belong to another primary.
 
-        Call this without a log entry only on a replica that is being taken over and will then be dropped.
+        Normally a log entry causes this call. A direct call is allowed only on a replica that this node is taking over
+        and will then drop.
         """
         for job in jobs:
             if job in self.dead:

@@ -53,7 +53,10 @@ def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
 
 
 def _iter_waiting(shard: Shard) -> Iterator[JobId]:
-    """Yield the jobs of `shard` in dispatch order. The caller must remove each job before requesting the next job."""
+    """Yield the waiting jobs of `shard` in dispatch order.
+
+    The caller must remove each job from the shard before it requests the next job.
+    """
     while shard.ready:
         yield from list(islice(shard.ready, LOOKUP_BATCH_COUNT))
     yield from shard.take_delayed()
@@ -96,9 +99,9 @@ def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Ite
 
 
 def _add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
-    """Add a live job or a dead letter to `builder`.
+    """Add an unfinished job or a dead letter to `builder`.
 
-    The child job of a broadcast is skipped here, because it is added together with its parent.
+    A job that a broadcast created for one member is skipped, because it is added together with the broadcast job.
     """
     if (packed := shard.ready.get(job)) is not None:
         builder.add_queued("ready", job, packed, shard.keyed)
@@ -139,9 +142,10 @@ class ChunkBuilder:
         return chunk
 
     def add_queued(self, table_name: str, job: JobId, packed: bytes, keyed: Container[JobId]) -> None:
-        """Add a waiting job, in its compact byte form, to the chunk's "ready" or "delayed" list (`table_name`).
+        """Add a waiting job to the chunk. `packed` is the job encoded as bytes.
 
-        `keyed` contains the jobs that have a custom id.
+        `table_name` selects the chunk's "ready" list or its "delayed" list. `keyed` is the set of all jobs that have a
+        custom id.
         """
         chunk, old_number = self.chunk, packed[:4]
         number = self._header_numbers.get(old_number)
@@ -157,7 +161,7 @@ class ChunkBuilder:
         self.size += len(packed) + 55
 
     def add_recorded(self, job: JobId) -> None:
-        """Add the `JobRecord` of `job` to the chunk. For a broadcast job, also add the unfinished child jobs."""
+        """Add the `JobRecord` of `job` to the chunk. For a broadcast, also add its unfinished job on each member."""
         shard, chunk = self._shard, self.chunk
         chunk.origins += shard.lineage.export((job,))
         children = shard.broadcasts.get(job)

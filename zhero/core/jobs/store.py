@@ -1,6 +1,7 @@
 """Storage for the jobs of a shard.
 
-A live job is stored in exactly one of three forms, the cheapest that is sufficient:
+Each live (unfinished) job is stored in one of three forms. The store uses the cheapest form that can hold the job's
+state:
 
 - *Packed*: a job that was never assigned is one `bytes` value, which the garbage collector does not track. It consists
   of a prefix (header number, enqueue time, due time) and the arguments.
@@ -46,16 +47,17 @@ LIMITER_STATES_MAX_COUNT = 10_000
 STALE_KEYS_MAX_COUNT = 1000
 """Number of outdated keys that the index of schedules created at runtime may hold, plus one for each job record."""
 TIMESTAMP_MASK = (1 << 48) - 1
-"""Bit mask for one six-byte timestamp in the compact byte form of a job."""
+"""The bit mask for a six-byte timestamp. Queued jobs are stored as bytes that contain such timestamps."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
-"""The smallest and the largest timestamp, encoded as in the compact byte form of a job."""
+"""The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
 _RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
 
 
 def has_text(info: JobInfo, text: str) -> bool:
     """Return whether `text` occurs in the arguments of a job or in the error of its last run.
 
-    The arguments of a task with sensitive arguments are not searched, because repeated searches could reveal them.
+    If the task has any sensitive argument, no arguments are searched, because repeated searches could reveal the secret
+    value.
     """
     failure = None if info.outcome is None else info.outcome.failure
     in_error = failure is not None and text in f"{failure.kind}: {failure.message}"
@@ -105,9 +107,10 @@ class JobStore:
 
     @property
     def records(self) -> dict[JobId, JobRecord]:
-        """The `JobRecord` of every live job that is not stored in compact byte form.
+        """The `JobRecord` objects of the unfinished jobs, by job id. Queued jobs that are stored as bytes have none.
 
-        Reading this property creates records for the assigned jobs that so far share an `InFlightBatch`.
+        Assigned jobs can share an `InFlightBatch` instead of having records. Reading this property first creates a
+        record for each such job.
         """
         if self.in_flight_batches:
             self._records.update(self._records_from_batches())
@@ -126,7 +129,7 @@ class JobStore:
             self._schedule_jobs = {key: job for key, job in self._schedule_jobs.items() if job in self._records}
 
     def peek_records(self) -> dict[JobId, JobRecord]:
-        """Return a copy of `records`, without changing how the assigned jobs are stored."""
+        """Return the same mapping as `records`, but as a copy and without the side effect of storing new records."""
         return self._records | self._records_from_batches()
 
     def record(self, job: JobId) -> JobRecord | None:
@@ -182,13 +185,16 @@ class JobStore:
         return job in self.ready or job in self.in_flight_batches or job in self.delayed or job in self._records
 
     def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
-        """Return those of `jobs` that are live, are dead letters, or are known to have finished."""
+        """Return the ids in `jobs` that this shard knows as unfinished jobs, dead letters or finished jobs."""
         if len(jobs) > 1 and self._contains_none(jobs) and self.results.contains_none(jobs):
             return []
         return [job for job in jobs if job in self or job in self.results]
 
     def present_jobs(self, jobs: Mapping[JobId, object]) -> set[JobId]:
-        """Return those keys of `jobs` that are live jobs or dead letters in this shard. This is fast for many jobs."""
+        """Return the ids in `jobs` that are unfinished jobs or dead letters in this shard.
+
+        This method is fast even for many ids.
+        """
         tables = (self.ready, self.delayed, self.in_flight_batches, self._records, self.dead)
         return set[JobId]().union(*[table.keys() & jobs.keys() for table in tables if table])
 
@@ -229,7 +235,7 @@ class JobStore:
         return [*unrecorded, *[job for job, record in self._records.items() if record.state in states]]
 
     def search(self, jobs: Sequence[JobId], text: str) -> list[JobId]:
-        """Return those of `jobs` whose arguments or last error contain `text`, as `has_text` defines it."""
+        """Return the ids in `jobs` whose arguments or last error contain `text`. See `has_text` for the exact rule."""
         data, found = text.encode(errors="replace"), list[JobId]()
         for job in jobs:
             packed = self.ready.get(job) or self.delayed.get(job)
@@ -261,14 +267,14 @@ class JobStore:
     def sort_keys(
         self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
     ) -> tuple[int, list[SortKey]]:
-        """Count those `jobs` that belong in a job listing, and return the count and their `JobInfo.sort_key` values.
+        """Return how many of `jobs` belong in a job listing, and the sort keys (`JobInfo.sort_key`) of these jobs.
 
-        Broadcast jobs are skipped, because their child jobs are listed instead. A waiting job that sorts after `last`
-        costs about 0.2 microseconds, so a million jobs can be scanned.
+        A broadcast job is skipped, because the listing shows its job on each member instead. Skipping a waiting job
+        that sorts after `last` takes about 0.2 microseconds, so this method can scan a million jobs.
 
         Args:
             task: The only task to include, or None for all tasks.
-            last: The last sort key that the caller needs. Later jobs are counted, but their keys may be omitted.
+            last: The last sort key that the caller needs. Later jobs are counted, but their keys can be omitted.
         """
         ready, delayed = self.ready, self.delayed
         prefixes = None if task is None else self.headers.prefixes_of(task)
@@ -318,11 +324,17 @@ class JobStore:
         return bool(self.ready or self._state_counts[JobState.READY])
 
     def is_gone(self, job: JobId) -> bool:
-        """Return whether `job` is known to have been in this shard, but is no longer live or a dead letter."""
+        """Return whether this shard is known to have had `job` in the past, but no longer has it.
+
+        A job that has become a dead letter is still in the shard.
+        """
         return job not in self and (job in self.results or self.results.was_imported(job))
 
     def occurrence_of(self, record: JobRecord) -> int:
-        """Return which run of its schedule a job (or the job's parent) is, or 0 if no schedule created the job."""
+        """Return the run number of a periodic task's job, or 0 if no schedule created the job.
+
+        A job that is part of a broadcast has the run number of the broadcast.
+        """
         return self.occurrences.get(record.parent or record.job, ("", 0))[1]
 
     def header_of(self, job: JobId) -> Header:
@@ -378,9 +390,9 @@ class JobStore:
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:
-        """Return the outcome of a workflow step that is still in the shard although users see it as finished.
+        """Return the outcome of a workflow step that has ended but is still stored in the shard.
 
-        Such a step has either succeeded, or is cancelled because its workflow has failed. Return None for other jobs.
+        Such a step has either succeeded, or was cancelled because its workflow failed. Return None for all other jobs.
         """
         record = self._records.get(job)
         if record is None or record.header.step is None:
@@ -393,8 +405,9 @@ class JobStore:
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
 
     def finished_step_count(self) -> int:
-        """Count the workflow steps that are still in the shard although they have succeeded or their workflow has
-        ended.
+        """Count the workflow steps that will not run again but are still stored in the shard.
+
+        Either such a step has succeeded, or its workflow has ended.
         """
         steps, live = self.steps, self._records
         finished = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
@@ -436,7 +449,7 @@ class JobStore:
             self._progress[job] = progress
 
     def _ensure_record(self, job: JobId) -> JobRecord:
-        """Return the `JobRecord` of a live job. If the job is stored in compact byte form, convert it to a record."""
+        """Return the `JobRecord` of an unfinished job. Create the record first if the job is only stored as bytes."""
         record = self.records.get(job)
         if record is None:
             packed, state = self.ready.pop(job, None), JobState.READY
@@ -451,7 +464,10 @@ class JobStore:
         return JobRecord(job, header, packed[PREFIX_BYTES:], enqueued_at_ms, state, due_at_ms=due_at_ms)
 
     def _read_prefix(self, packed: bytes) -> tuple[Header, int, int]:
-        """Decode the header, the enqueue time and the due time from the compact byte form of a job."""
+        """Return the header, the enqueue time and the due time of a queued job.
+
+        `packed` is the job encoded as bytes.
+        """
         prefix = int.from_bytes(packed[:PREFIX_BYTES])
         return self.headers.by_number[prefix >> 96], prefix >> 48 & TIMESTAMP_MASK, prefix & TIMESTAMP_MASK
 
@@ -465,7 +481,7 @@ class JobStore:
         self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + 1
 
     def _unassign(self, record: JobRecord) -> Incarnation | None:
-        """End the assignment of a job. Return the worker to which the job was assigned, or None."""
+        """Remove a job from its worker. Return that worker, or None if the job was not assigned."""
         worker, record.worker = record.worker, None
         if self._progress:
             self._progress.pop(record.job, None)
@@ -482,7 +498,10 @@ class JobStore:
                 self._limiter.apply_limiter_state((name, value), until_ms)
 
     def _unassign_for_retry(self, record: JobRecord, *, has_started: bool = True) -> None:
-        """End the assignment of a job that will run again, and update its permits."""
+        """Remove a job from its worker so that the job can run again.
+
+        This also updates the counts of the job's concurrency and rate limits.
+        """
         if self._limiter is not None and record.header.limits:
             self._limiter.release(record.job, will_retry=True, has_started=has_started)
         self._unassign(record)
@@ -499,8 +518,8 @@ class JobStore:
     def _finish_batch(self, batch: FinishedBatch, size: int) -> None:
         """Record that a batch of assigned jobs has finished. This is the bulk form of `_finish`.
 
-        The caller must already have removed the jobs from the store's dicts. The batch must not contain child jobs of
-        broadcasts or scheduled runs. `size` is the total payload size of the jobs.
+        The caller must already have removed the jobs from the store's dicts. The batch must not contain jobs that
+        belong to a broadcast or to a schedule. `size` is the total payload size of the jobs.
         """
         jobs, header, at_ms = batch.jobs, batch.header, batch.at_ms
         if header is None:
@@ -538,7 +557,10 @@ class JobStore:
         self.finished.append(batch)
 
     def _finish(self, record: JobRecord, outcome: Outcome, at_ms: int) -> FinishedJob:
-        """Remove a finished job, store its outcome, advance its schedule, and report it to the engine."""
+        """Remove a finished job, store its outcome, and notify the engine.
+
+        If a schedule created the job, also advance that schedule.
+        """
         job = record.job
         number, is_completed_step = self.occurrence_of(record), record.is_completed_step
         if is_completed_step and record.outcome is not None:
@@ -587,7 +609,7 @@ class JobStore:
     def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
         """Release the deduplication key of a finished unique job.
 
-        If the job succeeded, it keeps rejecting duplicates until the period of its deduplication rule ends.
+        If the job succeeded, new duplicates are still rejected until the period of the deduplication rule ends.
         """
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
@@ -597,8 +619,9 @@ class JobStore:
         self._release_next_unique(record)
 
     def _release_next_unique(self, record: JobRecord) -> None:
-        """Remove a job from the index of unique jobs. `JobQueue` overrides this to queue the next job with the same
-        key.
+        """Remove a job from the index of jobs that have a deduplication key.
+
+        `JobQueue` overrides this method so that it also queues the next job with the same key.
         """
         self.unique.remove(record)
 
@@ -623,7 +646,7 @@ class JobStore:
             raise self._bug("the shard keeps the origin of a job that it no longer has")
         for parent, children in self.broadcasts.items():
             if any(child not in records or records[child].parent != parent for child in children.pending):
-                raise self._bug(f"a child job of broadcast {parent:032x} is missing")
+                raise self._bug(f"broadcast {parent:032x} is waiting for a job that is not in the shard")
         if len(self.dead) > self.limits.dead_max_count or len(self.results) > self.limits.results_max_count:
             raise self._bug("there are more dead letters or results than the limits allow")
 
@@ -632,13 +655,13 @@ class JobStore:
         if len(records) != len(self._records) + len(
             self.in_flight_batches
         ) or not self.in_flight_batches.keys().isdisjoint(self.occurrences):
-            raise self._bug("a job in `in_flight_batches` must not have a `JobRecord` or be a scheduled run")
+            raise self._bug("a job in `in_flight_batches` has a `JobRecord` or a schedule, which is not allowed")
         are_disjoint = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
         if not are_disjoint or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
             raise self._bug("a job is stored in more than one of `ready`, `delayed`, `records` and `dead`")
         for jobs, description in ((self.occurrences, "occurrences"), (self.keyed, "keyed")):
             if any(job not in ready and job not in delayed and job not in records for job in jobs):
-                raise self._bug(f"`{description}` contains a job that is not live")
+                raise self._bug(f"`{description}` contains a job that has finished or is not in the shard")
 
     def _check_records(self, records: dict[JobId, JobRecord]) -> None:
         state_counts = dict.fromkeys(self._state_counts, 0)
@@ -649,21 +672,21 @@ class JobStore:
             state_counts[state] += 1
             size += record.size
             if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (worker is not None):
-                raise self._bug(f"a job must have a worker exactly when it is assigned or running: {record}")
+                raise self._bug(f"only assigned and running jobs have a worker, but this job differs: {record}")
             if (state is JobState.BROADCAST) != (record.job in self.broadcasts):
-                raise self._bug(f"a job must be in `broadcasts` exactly when its state is BROADCAST: {record}")
+                raise self._bug(f"the job's state and its presence in `broadcasts` are inconsistent: {record}")
             if record.parent and (
                 record.parent not in self.broadcasts or record.job not in self.broadcasts[record.parent].pending
             ):
-                raise self._bug(f"{record} is not a pending child job of its parent")
+                raise self._bug(f"an unfinished job is missing from the pending jobs of its broadcast: {record}")
             if worker is not None:
                 assigned_counts[worker] = assigned_counts.get(worker, 0) + 1
         if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
             raise self._bug("the index of unique jobs and the job records have different numbers of unique jobs")
         if state_counts != self._state_counts:
-            raise self._bug(f"state counts are {self._state_counts}, expected {state_counts}")
+            raise self._bug(f"the job counts by state are {self._state_counts}, but should be {state_counts}")
         if assigned_counts != self.assigned_counts:
-            raise self._bug(f"assignment counts are {self.assigned_counts}, expected {assigned_counts}")
+            raise self._bug(f"the job counts by worker are {self.assigned_counts}, but should be {assigned_counts}")
         if size != self.bytes:
             raise self._bug("the byte counter differs from the total size of the live jobs")
 

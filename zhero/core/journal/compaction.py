@@ -51,12 +51,12 @@ from ..schema.values import JobState
 CHUNK_BYTES = 1024 * 1024
 """The approximate size of one chunk of job state in the journal."""
 SLACK_BYTES = 8 * 1024 * 1024
-"""The amount of outdated data that the journal may always contain without being rewritten."""
+"""The amount of outdated data that is always tolerated in the journal. Less than this never causes a rewrite."""
 REWRITE_FACTOR = 2
 """Controls how fast the journal is rewritten to remove outdated data.
 
-Each compaction rewrites this many times the size of its normal output, or of the log entries that it replaces if these
-are larger.
+During a rewrite, each compaction also copies some unchanged jobs. The amount copied is this factor times the larger of
+two sizes: the compaction's normal output, and the log entries that the compaction replaces.
 """
 BATCH_COUNT = 100
 """How many queued jobs a compaction looks up at once. These jobs go into one chunk, whatever their size."""
@@ -142,16 +142,17 @@ class Compaction:
         self._track_new([job for job, _ in chunk.delayed], is_delayed=True)
 
     def _track_new(self, jobs: list[JobId], *, is_delayed: bool) -> None:
-        """Record newly enqueued jobs for the next compaction.
+        """Record newly enqueued jobs, so that the next compaction writes them to the journal.
 
-        An id that is already marked as changed is skipped. It stays marked, because it may appear in an earlier chunk.
+        A job that is already marked as changed keeps that mark and is not recorded as new, because an earlier chunk of
+        the journal might contain the same id.
         """
         if self._changed and not self._changed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._changed]
         (self._delayed if is_delayed else self._ready).extend(jobs)
 
     def _track_unqueued(self, chunk: Chunk) -> None:
-        """Mark the jobs of a chunk as changed, except those in the chunk's `ready` and `delayed` lists."""
+        """Mark the jobs in `chunk` as changed, except the jobs in `chunk.ready` and `chunk.delayed`."""
         for record in (*chunk.records, *chunk.dead):
             self._changed[record.job] = None
             self.bytes += 200 + record.size
@@ -162,9 +163,10 @@ class Compaction:
         self.bytes += sum([25 + len(packed) for _, packed in (*chunk.ready, *chunk.delayed)])
 
     def prune(self, shard: Shard) -> None:
-        """Stop tracking the jobs that were enqueued after the last compaction and whose results have already expired.
+        """Stop tracking the short-lived jobs that the next compaction does not need to write.
 
-        The journal's chunks do not contain these jobs, so nothing needs to be written about them.
+        Such a job was enqueued after the last compaction, has finished, and no longer has a stored result. No chunk of
+        the journal contains the job.
         """
         enqueued = {*self._ready, *self._delayed}
         gone = {job for job in enqueued if job not in shard and job not in shard.results}
@@ -215,10 +217,10 @@ class Compaction:
         return builder.chunks, results
 
     def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder) -> None:
-        """Advance the gradual rewrite that removes outdated data from the journal, by adding some live jobs to
-        `builder`.
+        """Copy some more unfinished jobs to `builder`, as one step of rewriting the journal.
 
-        If no rewrite is in progress, start a rewrite only if the journal has too much outdated data.
+        A rewrite gradually copies all jobs, so that old chunks with outdated data can be deleted. If no rewrite is in
+        progress, a new rewrite starts only if the journal has too much outdated data.
         """
         queued = len(shard.ready) + len(shard.delayed)
         live = shard.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
@@ -260,7 +262,7 @@ class _JournalChunkBuilder:
         self.size += size
 
     def add_queued(self, queue: dict[JobId, bytes], jobs: list[JobId]) -> list[JobId]:
-        """Add those `jobs` that are in `queue` to the current chunk, and return the jobs that are not in `queue`."""
+        """Add to the current chunk each job of `jobs` that is in `queue`. Return the other jobs."""
         found = [(job, packed) for job, packed in zip(jobs, map(queue.get, jobs), strict=True) if packed is not None]
         if found:
             self._grow(sum([len(packed) for _, packed in found]) + 20 * len(found))
@@ -272,7 +274,7 @@ class _JournalChunkBuilder:
     def add(self, job: JobId) -> None:
         """Add the state of a job if the job is in the shard.
 
-        Broadcast jobs and their child jobs are skipped; use `add_broadcast` for them.
+        Jobs that belong to a broadcast are skipped. Use `add_broadcast` for these jobs.
         """
         shard = self._shard
         packed, is_ready = shard.ready.get(job), True
@@ -297,8 +299,9 @@ class _JournalChunkBuilder:
             self._chunk.keyed.append(job)
 
     def add_broadcast(self, job: JobId) -> None:
-        """Add a broadcast job and its unfinished child jobs to the same chunk, because they can only be restored
-        together.
+        """Add a broadcast job to the chunk, together with its unfinished job on each member.
+
+        These jobs must be in the same chunk, because they can only be restored together.
         """
         shard, broadcast = self._shard, self._shard.broadcasts[job]
         records = [_copy_for_storage(shard.records[job_id]) for job_id in (job, *broadcast.pending)]

@@ -59,9 +59,9 @@ COMPACT_AFTER_BYTES = 8 * 1024 * 1024
 For a large shard, the threshold is a quarter of the size of the jobs' arguments instead.
 """
 NEXT_TICKET = 0
-"""A placeholder for the sequence number (ticket) of the next journal write, which is not assigned yet."""
+"""A placeholder that stands for the next journal write, whose sequence number (ticket) is not known yet."""
 IMPORTED_MAX_COUNT = 1_000
-"""Maximum number of merged shards whose ids the journal remembers for each shard. The oldest ids are dropped."""
+"""How many ids of imported shards the journal remembers for each shard. The oldest ids are dropped first."""
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class _Segment:
 
 
 class JournalWriter:
-    """The component that turns changes of shards and replicas into journal writes, and tracks their completion.
+    """The component that writes the changes of shards and replicas to the journal, and tracks which writes are done.
 
     Args:
         sources_of: Returns the shards that are known to have been merged into a shard.
@@ -127,14 +127,17 @@ class JournalWriter:
 
     @property
     def can_keep_ready_jobs(self) -> bool:
-        """Whether this node may stop while it has ready jobs, and leave them in its journal for the next start.
+        """Whether this node can shut down without running its ready jobs, because the journal keeps them for a restart.
 
         This requires a journal that is up to date and that the user has configured explicitly.
         """
         return self.is_current and not self._wait_ms
 
     def attach(self, log: ShardLog | Replica, stored: StoredSegment) -> None:
-        """Continue to write a recovered shard or replica to the part of the journal (segment) that it was read from."""
+        """Continue journaling a shard or replica that was restored from the journal.
+
+        New entries are appended to `stored`, the part of the journal that the shard was read from.
+        """
         imported = dict.fromkeys(stored.imported)
         compaction = Compaction(stored.next_chunk, stored.chunks_bytes)
         segment = _Segment(stored.segment, log, stored.shard_id, compaction, len(stored.contents.headers), imported)
@@ -146,8 +149,9 @@ class JournalWriter:
     # --- writing --------------------------------------------------------------------------------------------------
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
-        """Write all changes since the last flush to the journal. `delayed` is the shard id of the delayed queue, if
-        known.
+        """Write all changes since the last flush to the journal.
+
+        `delayed` is the shard id of the delayed queue, or None if that id is unknown.
         """
         self._outbox.pending_work.journal = False
         if not self.is_enabled or self.has_failed:
@@ -192,7 +196,8 @@ class JournalWriter:
     def _logs_with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         """Return the shards and replicas that have log entries which are not in the journal yet.
 
-        Only shards that the journal already stores are examined, which is enough while the cluster does not change.
+        This method examines only the shards that the journal already stores. New shards appear only when the cluster
+        changes.
         """
         return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.unjournaled_entries]
 
@@ -232,7 +237,7 @@ class JournalWriter:
     ) -> int | None:
         """Write the new log entries of one shard.
 
-        Return the last log index written, or None if there is no new index.
+        Return the index of the last entry written, or None if the log has not advanced.
         """
         if isinstance(log, Replica) and log.unjournaled_chunks:
             # Entries that arrived with the chunks are already applied, so the compaction includes them.
@@ -251,7 +256,7 @@ class JournalWriter:
         return log.shard.last_index
 
     def _write_state(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int | None:
-        """Write the current state of all changed jobs of one shard, instead of its log entries.
+        """Compact one shard: write the current state of its changed jobs to the journal, instead of its log entries.
 
         Return the last log index that this state covers, or None for a replica that is not in sync yet.
         """
@@ -267,9 +272,9 @@ class JournalWriter:
         return log.shard.last_index
 
     def _track_only(self, segment: _Segment, log: ShardLog | Replica) -> None:
-        """Record which jobs have changed, without writing them, because the journal has fallen behind.
+        """Record which jobs have changed, but write nothing to the journal.
 
-        A later compaction writes these jobs.
+        This is used while the journal has fallen behind. A later compaction writes these jobs.
         """
         _track_unwritten(segment, log)
         if segment.compaction.count > 2 * max(COMPACT_AFTER_COUNT, segment.pruned_count) and not log.shard.open_batch:
@@ -333,7 +338,7 @@ class JournalWriter:
             self._catch_up()
 
     def handle_fault(self, fault: DiskFault, reason: str) -> None:
-        """Handle a failed write: the journal is either broken or its disk is full."""
+        """Handle a failed journal write. Either the disk is full, or the journal is permanently broken."""
         if fault is DiskFault.FAILED:
             if self._wait_ms:
                 self._disable(reason)
@@ -421,7 +426,7 @@ class JournalWriter:
 
 
 def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:
-    """Mark as changed the jobs in the log entries and snapshot chunks that are not in the journal yet.
+    """Mark jobs as changed if they appear in log entries or snapshot chunks that are not in the journal yet.
 
     The next compaction then writes the state of these jobs.
     """

@@ -1,4 +1,4 @@
-"""The entries of a shard's log: every possible change to its jobs and schedules.
+"""The types of log entries. Each entry describes one change to the jobs or schedules of a shard.
 
 A job changes only when `Shard.apply` applies an entry. The primary and every replica apply the same entries in the same
 order. An entry therefore records a decision: anything that depends on a clock, on randomness or on membership is
@@ -42,7 +42,7 @@ class Put:
 
 @dataclass(slots=True)
 class Due:
-    """Delayed jobs reached their due time and are now ready."""
+    """A log entry: these delayed jobs have reached their due time and are now ready to run."""
 
     jobs: list[JobId]
 
@@ -52,7 +52,8 @@ class Assigned:
     """A log entry: jobs were assigned to a worker, and the attempt number of each job increases.
 
     Attributes:
-        limiter_states: The states of the rate limits that will not allow another job to start for a long time.
+        limiter_states: The states of the rate limits that allow jobs to start only at long intervals. A new primary
+            needs these states to keep the same rate.
     """
 
     jobs: list[JobId]
@@ -71,7 +72,8 @@ class Unassigned:
 class DoubtCleared:
     """A log entry: these at-most-once jobs may run, because it is now known that they never started.
 
-    The confirmation comes from an operator, or from the former primary, which had been unreachable.
+    The jobs were blocked because their former primary was unreachable and might have started them. That primary, or an
+    operator, has now confirmed that the jobs did not start.
     """
 
     jobs: list[JobId]
@@ -116,7 +118,8 @@ class RetryAt:
 
     Attributes:
         uses_retry: The run counts against the job's `retries`.
-        limiter_states: The states of the limits that the job has blocked by snoozing.
+        limiter_states: The new states of the job's limits, if the job used a snooze to delay all jobs that share those
+            limits.
     """
 
     job: JobId
@@ -128,7 +131,7 @@ class RetryAt:
 
 @dataclass(slots=True)
 class DeadLettered:
-    """A job became a dead letter, because it has no retries left or was discarded."""
+    """A log entry: a job became a dead letter, because the job has no retries left or was discarded."""
 
     job: JobId
     outcome: Outcome
@@ -183,7 +186,7 @@ class Replaced:
 
 @dataclass(slots=True)
 class CheckpointSaved:
-    """A run saved a checkpoint for the job's next run. It replaces any earlier checkpoint."""
+    """A log entry: a running job saved a checkpoint for its next attempt, replacing any earlier checkpoint."""
 
     job: JobId
     state: bytes
@@ -191,7 +194,10 @@ class CheckpointSaved:
 
 @dataclass(slots=True)
 class BroadcastStarted:
-    """A broadcast job was split into one child job per member. The `skipped` members cannot run the task."""
+    """A log entry: a broadcast job was split into one job for each member.
+
+    `skipped` lists the members that got no job because they cannot run the task.
+    """
 
     job: JobId
     members: list[Incarnation]
@@ -214,19 +220,20 @@ class ScheduleSet:
 
 @dataclass(slots=True)
 class ScheduleStopped:
-    """A schedule was stopped. It creates no occurrences until it is set again."""
+    """A log entry: the schedule of a periodic task was stopped. It creates no jobs until it is started again."""
 
     task: str
 
 
 @dataclass(slots=True)
 class ScheduleAdvanced:
-    """A log entry: a schedule advanced to its run with this `number`, and the job for that run was enqueued.
+    """A log entry: the schedule of a periodic task enqueued the job for its next run.
 
-    One entry does both, so the death of the primary can neither skip nor repeat an occurrence.
+    `number` identifies that run. A single entry both advances the schedule and adds the job, so no run is skipped or
+    repeated if the primary dies.
 
     Attributes:
-        due_at_ms: When the next occurrence is due; 0 if that depends on when this one finishes.
+        due_at_ms: When the following run is due; 0 if that time depends on when the new job finishes.
     """
 
     header: Header
@@ -240,7 +247,7 @@ class ScheduleAdvanced:
 class Imported:
     """A log entry: a chunk of another primary's shard was merged into this shard.
 
-    The chunk contains only live jobs that this shard did not have.
+    The chunk contains only unfinished jobs that were not in this shard yet.
 
     Attributes:
         source: The shard that the chunk comes from. From now on, this shard issues higher fencing tokens than `source`
@@ -253,19 +260,18 @@ class Imported:
 
 @dataclass(slots=True)
 class Moved:
-    """Jobs were removed from this shard because another primary has them now."""
+    """A log entry: these jobs were removed from this shard because they have moved to another primary."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class PrimaryRejoined:
-    """A log entry: the primary continues under a new incarnation.
-
-    The jobs that the primary itself is running continue, unless its process has restarted.
+    """A log entry: the shard's primary has restarted or rejoined the cluster, and has a new incarnation.
 
     Attributes:
-        restarted: The primary is a new process. The runs of the old process are lost, and fencing tokens increase.
+        restarted: Whether the primary is a new process. If so, the jobs that the old process was running are
+            interrupted, and fencing tokens increase. Otherwise the jobs on the primary keep running.
     """
 
     primary: Incarnation
@@ -274,7 +280,7 @@ class PrimaryRejoined:
 
 @dataclass(slots=True)
 class WorkerRejoined:
-    """A worker that was declared dead has rejoined under a new incarnation, and keeps its assignments."""
+    """A log entry: a worker that was declared dead has rejoined with a new incarnation, and keeps its assigned jobs."""
 
     old: Incarnation
     new: Incarnation

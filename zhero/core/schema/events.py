@@ -1,7 +1,7 @@
 """Events that the engine emits. They become log lines and the public events of `node.events()`.
 
 Events are informational: the protocol behaves the same whether or not they are consumed. The engine creates routine job
-events only while `Engine.listening` is set, so they cost nothing otherwise. It always emits failures.
+events only while `Engine.listening` is set, so they cost nothing otherwise. Events about failures are always emitted.
 
 In job events, `key` is the job's custom id, or empty if it has none.
 """
@@ -29,7 +29,10 @@ class JobQueued:
 
 @dataclass(slots=True)
 class JobMerged:
-    """A duplicate of this job was enqueued. If `replaced` is set, this job now has the duplicate's arguments."""
+    """An event: a caller enqueued a duplicate of this job, so no new job was created.
+
+    If `replaced` is true, this job now has the arguments of the duplicate.
+    """
 
     job: JobId
     task: str
@@ -75,11 +78,11 @@ class JobFinished:
 
 @dataclass(slots=True)
 class TaskScheduled:
-    """A periodic task was scheduled. Its next occurrence is due in `run_in_ms`.
+    """An event: a periodic task was scheduled. Its next run is due in `run_in_ms`.
 
     Attributes:
         cron: The task's cron expression, if it has one.
-        next_at_ms: The scheduled time of the next cron occurrence, in ms since the epoch.
+        next_at_ms: The scheduled time of the next run of a cron task, in ms since the epoch.
     """
 
     task: str
@@ -117,7 +120,10 @@ class OccurrenceSkipped:
 
 @dataclass(slots=True)
 class TaskUnscheduled:
-    """A schedule stopped: on request, after a failed occurrence, or because the task is no longer defined."""
+    """An event: the schedule of a periodic task has stopped.
+
+    Either a user requested this, a run of the task failed, or the task is no longer defined.
+    """
 
     task: str
     reason: str
@@ -133,9 +139,10 @@ class TaskMissing:
 
 @dataclass(slots=True)
 class FunctionMissing:
-    """An event: jobs were enqueued for a `function` that no member has any more.
+    """An event: jobs were enqueued for a function that no longer exists on any member.
 
-    The jobs run `replacement` instead, which is the function that now has the task's name.
+    `function` names the missing function. The jobs run `replacement` instead, which is now registered under the same
+    task name.
     """
 
     task: str
@@ -191,7 +198,7 @@ class PeerJoined:
 
 @dataclass(slots=True)
 class PeerSuspected:
-    """A member is unreachable. It will be declared dead in `dead_in_ms` unless it responds."""
+    """An event: a member is unreachable, and will be declared dead in `dead_in_ms` unless it responds."""
 
     member: MemberInfo
     dead_in_ms: int
@@ -205,13 +212,13 @@ class SuspicionCleared:
 
 
 class DeathCause(Enum):
-    """The way in which a member's death was detected.
+    """How the cluster detected that a member has died.
 
     Attributes:
-        REFUSED: Its address refuses connections.
-        SILENT: It sent nothing until the suspicion timed out.
+        REFUSED: The member's address refuses connections.
+        SILENT: The member sent no message before the timeout.
         REPORTED: Another member reported the death.
-        REPLACED: Another process listens at its address.
+        REPLACED: Another process now listens at the member's address.
     """
 
     REFUSED = "refused"
@@ -265,7 +272,7 @@ class PeerLagging:
 
 @dataclass(slots=True)
 class Joined:
-    """This node joined the cluster. `others` is the number of other members that it knows."""
+    """An event: this node has joined the cluster. `others` is the number of other members that this node knows."""
 
     join_number: int
     others: int
@@ -305,7 +312,7 @@ class IdentityTaken:
 
 @dataclass(slots=True)
 class OwnerChanged:
-    """An event: the delayed queue has a new owner (elected leader). `is_self` is true if that is this node."""
+    """An event: a new leader was elected to manage the delayed jobs. `is_self` is true if the leader is this node."""
 
     owner: MemberInfo
     epoch: int
@@ -359,7 +366,7 @@ class MajorityRegained:
 
 @dataclass(slots=True)
 class DiskFull:
-    """The journal's disk is full, or has space again (`is_over`).
+    """An event: the disk that holds the journal is full. If `is_over` is true, the disk has free space again.
 
     While the disk is full, the node refuses new jobs. Running jobs continue.
     """
@@ -376,7 +383,9 @@ class DiskFailed:
 
 @dataclass(slots=True)
 class JournalLate:
-    """An event: journal writes are delayed because the disk is full or slow, or they have caught up (`is_over`).
+    """An event: journal writes are delayed because the disk is full or slow.
+
+    If `is_over` is true, the journal has caught up again.
 
     While writes are delayed, the node accepts jobs without waiting for the journal. Only replicas protect these jobs.
     """
@@ -393,9 +402,9 @@ class JournalLost:
 
 @dataclass(slots=True)
 class Degraded:
-    """An event: `jobs` is the number of this node's jobs that have too few replicas.
+    """An event: some of this node's jobs have fewer replicas than configured.
 
-    0 means that the problem is over.
+    `jobs` is the number of such jobs. A value of 0 means that all jobs have enough replicas again.
     """
 
     jobs: int

@@ -1,7 +1,7 @@
 """Membership messages: heartbeats, failure detection, member updates and task tables.
 
-A task table lists the tasks that a member can run. All other messages here are repeated or soon outdated, so the loss
-of a message does no harm.
+A task table lists the tasks that a member can run. The loss of any other message in this module is harmless, because
+these messages are sent repeatedly or soon become outdated.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps
 Version 2 added `AssignJobs.after_index`.
 """
 OLDEST_PROTOCOL = 2
-"""The oldest protocol version that a member may use, which is that of the previous release.
+"""The oldest protocol version that this node supports, which is the version of the previous release.
 
 If a member uses an older version, the node logs a warning with that member's name.
 """
@@ -33,7 +33,7 @@ class Heartbeat:
 
     Attributes:
         number: A sequence number, from 1.
-        join_number: The sender's position in the order of joining; 0 if the sender has not joined yet.
+        join_number: The sender's position in the order in which the members joined; 0 if the sender has not joined yet.
         view_hash: A hash of the sender's member list.
         tasks_hash: A hash of the list of tasks that the sender can run.
         slots: How many jobs the sender accepts at once.
@@ -61,7 +61,10 @@ class Heartbeat:
 
 @dataclass(slots=True)
 class Ping:
-    """A check that the receiver is alive. A receiver that knows the sender as a member replies with `Pong`."""
+    """A message that checks whether the receiver is alive.
+
+    The receiver replies with `Pong` if it knows the sender as a member.
+    """
 
     ref: int
 
@@ -90,7 +93,7 @@ class IndirectPong:
 
 @dataclass(slots=True)
 class IndirectProbe:
-    """Ask another member whether the address of `target` refuses its connections too."""
+    """Ask another member to try connecting to `target`, because the sender's own connection attempt was refused."""
 
     ref: int
     target: Incarnation

@@ -36,7 +36,8 @@ class JournalChunk:
     """The state of some of a shard's jobs at the time when the journal was compacted.
 
     Attributes:
-        contents: The jobs. A job in compact byte form refers to its header by its number in the shard's header table.
+        contents: The state of the jobs. A job that is stored as bytes refers to its header (task and options) by an
+            index into the shard's table of headers.
         removed: The jobs that are no longer in the shard.
     """
 
@@ -48,7 +49,7 @@ class JournalChunk:
 class CreateSegment:
     """A journal operation: create an empty segment, which is the part of the journal that stores one shard.
 
-    For a replica, `behind_ms` is how far the primary's clock is behind the local clock.
+    If the segment stores a replica, `behind_ms` is the local clock minus the primary's clock.
     """
 
     segment: int
@@ -59,7 +60,7 @@ class CreateSegment:
 
 @dataclass(slots=True)
 class RenameSegment:
-    """A journal operation: change the id of the shard that is stored in `segment`."""
+    """A journal operation: change the id of a stored shard. `segment` identifies the shard's part of the journal."""
 
     segment: int
     shard_id: ShardId
@@ -67,7 +68,10 @@ class RenameSegment:
 
 @dataclass(slots=True)
 class AppendToSegment:
-    """A journal operation: append log entries to the shard that is stored in `segment`."""
+    """A journal operation: append log entries to a stored shard.
+
+    `segment` identifies the shard's part of the journal.
+    """
 
     segment: int
     entries: list[Entry]
@@ -75,7 +79,7 @@ class AppendToSegment:
 
 @dataclass(slots=True)
 class CompactSegment:
-    """A journal operation: replace the stored log entries of a shard with the state of the jobs that they changed.
+    """A journal operation: replace the stored log entries of a shard with the current state of the affected jobs.
 
     Attributes:
         last_index: The index of the last entry; -1 for a replica that is not in sync yet.
@@ -84,7 +88,7 @@ class CompactSegment:
         headers: The headers added since the last compaction, numbered from `first_header`.
         chunks: The new chunks, numbered from `first_chunk`.
         first_needed_chunk: Chunks with a lower number can be deleted.
-        schedules: All schedules, occurrences and rate limiter states.
+        schedules: All schedules, their unfinished jobs, and the rate limiter states.
         dead: All dead letters, oldest first. The order matters because no entry records the eviction of the oldest.
         results: The results of the jobs that finished since the last compaction, or None if there are none.
         forget_at_ms: The time at which all results in `results` have expired.
@@ -110,7 +114,7 @@ class CompactSegment:
 
 @dataclass(slots=True)
 class DeleteSegment:
-    """A journal operation: delete the shard that is stored in `segment`."""
+    """A journal operation: delete a stored shard. `segment` identifies the shard's part of the journal."""
 
     segment: int
 
@@ -135,7 +139,9 @@ JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | D
 
 @dataclass(slots=True)
 class StoredSegment:
-    """One shard as read from the journal: its state at the last compaction, and the log entries after that.
+    """One shard as read from the journal.
+
+    It consists of the shard's state at the last compaction and the log entries that were written later.
 
     Attributes:
         is_damaged: The journal was corrupt, and the segment has only the data that could still be read.
@@ -168,7 +174,9 @@ class JournalContents:
 
 
 def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:
-    """Merge journal chunks, given newest first, into one chunk with the latest state of each job.
+    """Merge several journal chunks into one chunk that has the latest state of each job.
+
+    `stored_chunks` must be ordered from newest to oldest.
 
     Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. The merge is fastest if no job
     appears in more than one chunk, because no chunk has to be filtered.
@@ -201,7 +209,8 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
 def consistent_subset(chunk: Chunk) -> Chunk:
     """Return the part of a shard that can safely be restored from a damaged journal.
 
-    The result omits broadcast jobs, their child jobs, and the jobs whose header was lost.
+    The result omits all jobs that belong to broadcasts. It also omits the jobs whose header (task and options) was
+    lost.
     """
     header_count = len(chunk.headers)
     subset = Chunk(

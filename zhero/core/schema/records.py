@@ -1,8 +1,8 @@
-"""The state that a primary keeps for its jobs and schedules, and the chunks in which it transfers that state.
+"""The state that a primary keeps for its jobs and schedules, and the `Chunk` type that transfers this state.
 
-A `Chunk` is a part of a shard. Snapshots for new backups, takeovers and handoffs all use chunks. Queued jobs stay in
-their packed form in a chunk: a prefix (see `PREFIX_BYTES`) followed by the arguments. The header number in the prefix
-is an index into the chunk's own list of headers.
+A `Chunk` is a part of a shard. Snapshots for new backups, takeovers and handoffs all use chunks. In a chunk, each
+queued job is one `bytes` value that consists of a prefix (see `PREFIX_BYTES`) and the arguments. The header number in
+the prefix is an index into the chunk's own list of headers.
 
 Timestamps are in ms on the clock of the primary that made the chunk. `Chunk.shifted` converts them to another clock.
 """
@@ -24,7 +24,7 @@ from .versions import NO_VERSION, Version
 from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
-"""The size of the prefix that precedes the arguments in the compact byte form of a job.
+"""The size of the prefix of a queued job. Such a job is stored as `bytes`: this prefix, and then the arguments.
 
 The prefix holds the header number (4 bytes), the enqueue time (6 bytes) and the due time (6 bytes; 0 if not delayed).
 """
@@ -32,13 +32,13 @@ The prefix holds the header number (4 bytes), the enqueue time (6 bytes) and the
 
 @dataclass(slots=True)
 class JobRecord:
-    """The mutable state that the primary keeps for a job once it has been assigned.
+    """The mutable state that the primary keeps for a job after the job has been assigned to a worker.
 
     Attributes:
-        attempt: How often the job has been started. This number is part of the fencing token.
+        attempt: How many times the job has been started. This number is part of the fencing token.
         tries: The number of finished runs that count against `retries`.
-        target: For the child job of a broadcast, the only member that may run it. For a job in the state DOUBTFUL, the
-            unreachable primary that may have started it.
+        target: If the job is part of a broadcast, the only member that is allowed to run the job. If the job is in the
+            state DOUBTFUL, the unreachable primary that might have started the job.
         keyed: For a dead letter, whether it had a custom id.
         crash_count: The number of members that died while they ran this job.
         ended_at_ms: For a dead letter, when its last run finished.
@@ -70,8 +70,9 @@ class JobRecord:
 
     @property
     def is_completed_step(self) -> bool:
-        """Whether the job is a workflow step that has succeeded, and stays in the shard because later steps need its
-        result.
+        """Whether the job is a workflow step that has succeeded.
+
+        Such a job stays in the shard, because later steps need its result.
         """
         return (
             self.header.step is not None
@@ -89,7 +90,7 @@ class JobRecord:
 
     @property
     def size(self) -> int:
-        """The total size of the arguments, carried headers, checkpoint and stored result, in bytes."""
+        """The total size of the job's arguments, name-value headers, checkpoint and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
         return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + result
 
@@ -107,7 +108,9 @@ class JobProgress:
 
 @dataclass(slots=True)
 class InFlightBatch:
-    """The shared state of jobs that have one header and were assigned together for the first time.
+    """The state shared by a group of jobs that were assigned to a worker together, each for the first time.
+
+    All these jobs have the same task and options.
 
     The jobs share this object until their state changes again, which avoids one `JobRecord` per job. The primary does
     not know whether the jobs have started.
@@ -124,8 +127,8 @@ class BroadcastState:
     """The progress of a broadcast job.
 
     Attributes:
-        pending: The member that runs each unfinished child job.
-        finished: The outcome on each member whose child job has finished.
+        pending: For each unfinished job of the broadcast, the member that runs the job.
+        finished: The outcome on each member that has finished its job.
     """
 
     pending: dict[JobId, Incarnation]
@@ -137,11 +140,12 @@ class ScheduleState:
     """The schedule of a periodic task.
 
     Attributes:
-        number: The number of the last occurrence. For an interval schedule it only increases. For a cron schedule it is
-            the time up to which all occurrences are handled, and it decreases if a clock was far ahead.
-        due_at_ms: When the next occurrence is due. Meaningless while `running` or `stopped` is set.
+        number: The number of the last scheduled run. With an interval, this is a counter that only increases. With a
+            cron expression, this is the time up to which all runs have been handled, and it can decrease if a clock was
+            far ahead.
+        due_at_ms: When the next run is due. Meaningless while `running` or `stopped` is set.
         cron: The task's cron expression; empty if it has none, or if the expression is unknown.
-        is_new: The cron schedule has had no occurrence yet, so `number` is only the time at which it was created.
+        is_new: The cron schedule has had no run yet, so `number` is only the time at which it was created.
         definition_version: The last change of `frequency_ms`, `fixed_rate` or `cron`.
         stopped_version: The last change of `stopped`.
         numbering_version: The last switch between interval and cron, which restarts the numbering.
@@ -162,7 +166,7 @@ class ScheduleState:
 
     @property
     def is_cron(self) -> bool:
-        """Whether this is a cron schedule, whose occurrence numbers are timestamps."""
+        """Whether this schedule uses a cron expression. If so, its runs are numbered by their scheduled time."""
         return self.frequency_ms == CRON_FREQUENCY_MS
 
     @property
@@ -177,7 +181,7 @@ class FinishedJob:
     Attributes:
         record: The last state of the job.
         child_outcomes: For a broadcast job, the outcome on each member.
-        number: The occurrence number of the job, or of its parent; 0 if it is not periodic.
+        number: If a schedule created the job or its parent, the number of that scheduled run; otherwise 0.
         evicted: The dead letter that was dropped to make space for this one.
     """
 
@@ -191,9 +195,11 @@ class FinishedJob:
 
 @dataclass(slots=True)
 class FinishedBatch:
-    """A shard's notification that consecutive jobs with the same header, worker and status have finished.
+    """A notification from a shard to the engine that several similar jobs have finished one after another.
 
-    This is the common case, and it needs no object per job. Child jobs and occurrences use `FinishedJob`.
+    The jobs have the same task, options, worker and final status.
+
+    This is the common case, and it needs no object per job. Jobs of broadcasts and of periodic tasks use `FinishedJob`.
 
     Attributes:
         header: The shared header; None if the batch is empty.
@@ -212,7 +218,7 @@ class FinishedBatch:
 
 @dataclass(frozen=True, slots=True)
 class UniqueWindow:
-    """The time until which a finished job still rejects duplicates that have this deduplication `key`."""
+    """The end of the period during which new jobs with the deduplication `key` of a finished job are rejected."""
 
     key: bytes
     until_ms: int
@@ -261,17 +267,17 @@ class Chunk:
         headers: The job headers, to which the jobs in `ready` and `delayed` refer by number.
         ready: The ready jobs, in compact byte form.
         delayed: The jobs that are due later, in compact byte form.
-        records: Live jobs that have a record.
+        records: The unfinished jobs that are stored as `JobRecord` objects.
         dead: Dead letters.
         broadcasts: The progress of each broadcast job.
         schedules: The schedules of periodic tasks.
-        occurrences: The job id, task name and number of each live occurrence.
+        occurrences: The job id, task name and run number of each unfinished job that a schedule has created.
         keyed: The live jobs with custom ids, which must be remembered after the jobs finish.
         results: The stored outcomes of finished jobs.
         keyed_ids: The finished jobs with custom ids, each with the expiry time of the id.
         tombstones: The ids of recently finished jobs, each with its expiry time.
         epoch: The epoch of the shard.
-        limiter_states: The states of the rate limits that will not allow another job to start for a long time.
+        limiter_states: The states of the rate limits that allow jobs to start only at long intervals.
         origins: For each job and dead letter, the id of the log and the index of the entry that enqueued it.
         known_logs: The id and the last known index of each log that the shard has absorbed. See `jobs/lineage.py`.
         progress: In an `Imported` entry, the newer progress of jobs that the shard already has.
@@ -297,21 +303,24 @@ class Chunk:
 
     @property
     def jobs(self) -> list[JobId]:
-        """The ids of the live jobs."""
+        """The ids of the unfinished jobs in this chunk."""
         return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
 
     def copy_schedules_from(self, other: Chunk) -> None:
-        """Copy the shard-wide state from `other`: schedules, occurrences and rate limiter states."""
+        """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
         self.known_logs = other.known_logs
 
     def all_job_ids(self) -> list[JobId]:
-        """Return the id of every job in the chunk, except tombstones. The list may contain duplicates."""
+        """Return the ids of all jobs in the chunk, possibly with duplicates. Ids in `tombstones` are not included."""
         others = [*[item.job for item in self.dead], *[item.job for item in self.results]]
         return [*self.jobs, *others, *[job for job, *_ in self.occurrences], *[job for job, _ in self.keyed_ids]]
 
     def mentions(self, job: JobId) -> bool:
-        """Return whether the chunk has the job as a live job, dead letter, broadcast, result or occurrence."""
+        """Return whether the chunk has any data about `job`.
+
+        The job can appear as an unfinished job, a dead letter, a broadcast, a result or a scheduled run.
+        """
         others = [
             *[item.job for item in self.dead],
             *[item.job for item in self.broadcasts],
@@ -339,8 +348,8 @@ class Chunk:
     def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:
         """Return a copy of the chunk in which the at-most-once jobs are marked as possibly started by `primary`.
 
-        Use this when the primary became unreachable and may still be running. Occurrences of periodic tasks are not
-        marked: each side of a network partition creates its own.
+        Use this when the primary became unreachable and may still be running. Jobs of periodic tasks are not marked,
+        because each side of a network partition creates these jobs independently.
         """
         occurrences = {job for job, _, _ in self.occurrences}
         doubtful: list[JobRecord] = []
@@ -381,8 +390,9 @@ class Chunk:
         return replace(self, ready=ready, delayed=delayed, records=records + doubtful)
 
     def filtered(self, includes: Callable[[JobId], bool], tasks: Container[str]) -> Chunk:
-        """Return a copy of the chunk that contains only the jobs selected by `includes` and the
-        schedules of `tasks`.
+        """Return a copy of the chunk with only some of its jobs and schedules.
+
+        The copy keeps a job if `includes(job)` is true, and keeps a schedule if its task is in `tasks`.
         """
         return replace(
             self,
@@ -434,9 +444,9 @@ def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
 
 
 def broadcast_outcome(children: list[Outcome]) -> Outcome:
-    """Combine the outcomes of a broadcast's child jobs.
+    """Combine the outcomes of a broadcast on all members into one outcome.
 
-    The broadcast succeeds if every child job that ran succeeded.
+    The broadcast succeeds if the job succeeded on every member that ran it.
     """
     ran = [child for child in children if child.status is not Status.SKIPPED]
     if not ran:

@@ -1,4 +1,4 @@
-"""The calls that a node accepts, their answers, and the messages that carry both.
+"""The calls that a node accepts, the answers to these calls, and the messages that carry calls and answers.
 
 A call from the node's own process goes directly to `Engine.call`. A client, which is not a member, wraps a call in a
 `ClientRequest` and receives a `ClientResponse`. A member forwards a call in a `PeerRequest` and receives a
@@ -51,7 +51,8 @@ class Enqueue:
         delay_ms: How long from now the jobs are due; 0 means immediately.
         keyed: The ids are custom ids. They are remembered after the jobs finish, so a repeated id creates no new job.
         key: The custom id of a single job, as the caller wrote it.
-        function: The function that the caller means, if several share the task name; empty means any.
+        function: The function that must run the jobs, if several functions have the same task name; empty means any of
+            them.
         typed: Arguments that were entered on a command line, as text, by parameter name. The receiving node parses the
             text with the task's annotations. If this field is not None, the arguments in `jobs` came from JSON, and
             their strings are parsed too.
@@ -124,7 +125,7 @@ class SaveCheckpoint:
 
 @dataclass(slots=True)
 class StopTask:
-    """Stop the schedule of a periodic task, even while an occurrence is running."""
+    """Stop the schedule of a periodic task, even while a job of that task is running."""
 
     task: str
 
@@ -216,7 +217,7 @@ class GetStatus:
 
 @dataclass(slots=True)
 class Leave:
-    """Shut the node down gracefully. The node must answer with a `LeaveResult` within `within_ms`."""
+    """A call that shuts the node down gracefully. The node must answer with a `LeaveResult` in at most `within_ms`."""
 
     within_ms: int
 
@@ -255,9 +256,9 @@ class Refusal(Enum):
     LEAVING = "leaving"
     DISK_FULL = "disk_full"
     NOT_PRIMARY = "not_home"
-    """Sent only between members: the call must go to another member, now or after a short wait."""
+    """A refusal reason that only members exchange: the caller must send the call to another member, now or soon."""
     NOT_ACCEPTED = "not_accepted"
-    """The job was not replicated in time. The node still stores the job, and the job may run."""
+    """A refusal reason: the job was not replicated in time. The node still stores the job, so the job might run."""
     NO_MAJORITY = "no_majority"
 
 
@@ -303,7 +304,10 @@ class ChildResult:
 
 @dataclass(slots=True)
 class JobResult:
-    """The answer to `AwaitResult`. `children` has the outcome on each member for a broadcast, and is otherwise None."""
+    """The answer to `AwaitResult`.
+
+    For a broadcast job, `children` lists the outcome on each member. For other jobs, `children` is None.
+    """
 
     job: JobId
     outcome: Outcome
@@ -356,7 +360,8 @@ class MemberStats:
 DURATION_BUCKETS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
 """The upper bounds of the histogram buckets in `MemberStats`.
 
-A histogram is a list: the sum of all durations in ms, one count per bucket, and the count of longer durations.
+A histogram is a list of numbers. The first number is the sum of all durations in ms. One count for each bucket follows.
+The last number counts the durations that exceed the highest bound.
 """
 
 
@@ -388,10 +393,10 @@ class ScheduleInfo:
     """A snapshot of a periodic task's schedule, for listings.
 
     Attributes:
-        due_in_ms: The time until the next occurrence. None while an occurrence is running, while the schedule is
-            stopped, and while no member has the task.
+        due_in_ms: The time until the next run. None while a job of the task is running, while the schedule is stopped,
+            and while no member has the task.
         cron: The task's cron expression, if it has one.
-        next_at_ms: The scheduled time of the next cron occurrence, in ms since the epoch; 0 if there is none.
+        next_at_ms: The scheduled time of the next run of a cron task, in ms since the epoch; 0 if there is none.
     """
 
     task: str
@@ -410,11 +415,11 @@ class MemberStatus:
     Attributes:
         slots: How many jobs the member can run at once.
         busy: How many jobs are currently assigned to the member.
-        join_number: Its position in the order of joining.
+        join_number: The member's position in the order in which the members joined.
         lagging: The member is alive, but its event loop is blocked.
-        silent_ms: The time since the last message from it.
+        silent_ms: The time since the last message from the member.
         is_self: The member is the reporting node.
-        degraded: The number of under-replicated jobs for which it is the primary.
+        degraded: The number of the member's jobs that have too few replicas.
         fenced: The member cannot reach a majority, and starts no jobs.
     """
 
@@ -461,7 +466,7 @@ class ClusterStatus:
 class LeaveResult:
     """The answer to `Leave`, sent when the graceful shutdown has finished or has reached its deadline.
 
-    `lost` is the number of jobs that will never run.
+    `lost` is the number of unfinished jobs that are lost because of the shutdown.
     """
 
     lost: int
@@ -481,7 +486,7 @@ class ClientRequest:
 
 
 NOTIFICATION_REF = 0
-"""The request id (`ref`) that marks a response as an unrequested notification. Clients never use it in a request."""
+"""The request id (`ref`) of a notification that a node sends without a request. No client request has this id."""
 
 
 @dataclass(slots=True)
@@ -524,7 +529,7 @@ class Welcome:
 
 @dataclass(slots=True)
 class PeerRequest:
-    """A call that a member forwards to one or all of its peers.
+    """A call that a member forwards to one peer or to all peers.
 
     `ref` is the request id, which each response repeats.
     """

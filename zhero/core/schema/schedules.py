@@ -14,14 +14,22 @@ its own successor.
 """
 
 TIMESTAMP_NUMBER_MIN = 1 << 40
-"""Occurrence numbers from this value up are timestamps, in ms since the epoch. Interval counts stay far below it."""
-CRON_FREQUENCY_MS = 1
-"""The `frequency_ms` that marks a cron schedule.
+"""The smallest run number that is a timestamp (in ms since the epoch).
 
-No real interval is this short. A member whose version has no cron support keeps such a schedule but never runs it.
+Runs of cron tasks are numbered by their scheduled time. Runs of interval tasks are counted, and stay far below this
+value.
+"""
+CRON_FREQUENCY_MS = 1
+"""The special interval (`frequency_ms`) that marks a schedule as a cron schedule.
+
+No real interval is this short. A member that runs a zhero version without cron support stores such a schedule but never
+runs it.
 """
 
 
 def scheduled_at_ms(number: int) -> int:
-    """Return the scheduled time of a cron occurrence, in ms since the epoch, or 0 for an interval occurrence."""
+    """Return the scheduled time of the cron run with this `number`, in ms since the epoch.
+
+    Return 0 if the number belongs to a task with a fixed interval.
+    """
     return number if number >= TIMESTAMP_NUMBER_MIN else 0

@@ -1,14 +1,15 @@
 """Validation of values that peers send: numbers must be in range, and text must be safe to display.
 
-The codec checks only types. An authenticated member could still send a join number of -1, or a task with -7 backups.
-Such a value would break this node long after the message arrived, and would spread to other members. Every value that
-the node keeps is therefore checked here first. An invalid value is dropped, and a `PeerMisbehaved` event is emitted.
+The codec checks only types. An authenticated member could still send a value that makes no sense, such as a task with
+-7 backups. Such a value would break this node long after the message arrived, and would spread to other members. Every
+value that the node keeps is therefore checked here first. An invalid value is dropped, and a `PeerMisbehaved` event is
+emitted.
 
 The checks add no per-job cost on the fast path: a log entry is checked as a whole, and chunks are rare.
 
 Some errors cannot be detected in advance. If a message handler raises, the engine emits `misbehavior_event` and
-continues with the rest of the frame. Between correct members this indicates a bug in zhero, so the simulator and the
-tests treat it as a failure.
+continues with the rest of the frame. If both members work correctly, such an exception is a bug in zhero, so it fails
+simulations and tests.
 """
 
 from __future__ import annotations
@@ -60,9 +61,9 @@ from .values import Header, JobState, Pause, Progress, TaskSpec
 from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
-"""The maximum total length of a list of parameter names: a task's sensitive parameters, or its `unique` parameters."""
+"""The maximum total length of the parameter names in a task's list of sensitive parameters or in its `unique` rule."""
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
-"""The maximum length of a limit's name. A limit on a parameter is named `task(param)`."""
+"""The maximum length of the name of a concurrency or rate limit. The name can have the form `task(param)`."""
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
 _LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.DOUBTFUL, *_IN_FLIGHT)
 ERROR_TEXT_MAX_LENGTH = 200
@@ -130,7 +131,7 @@ def _is_name(name: str) -> bool:
 
 
 def is_valid_header(header: Header | TaskSpec) -> bool:
-    """Return whether the options are within the bounds that `tasks/options.py` enforces when a task is defined."""
+    """Return whether the job options in `header` are in the ranges that `tasks/options.py` allows for a task."""
     return (
         0 <= header.result_ttl_ms <= DURATION_MAX_MS
         and -PRIORITY_MAX <= header.priority <= PRIORITY_MAX
@@ -153,7 +154,7 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
 
 
 def _is_valid_limit(limit: LimitSpec) -> bool:
-    """Return whether the limit is of bounded size and allows at least one job to run."""
+    """Return whether a concurrency or rate limit is not too large to store, and allows at least one job to run."""
     return (
         len(limit.name) <= LIMIT_NAME_MAX
         and len(limit.by) <= NAME_MAX_LENGTH
@@ -166,7 +167,7 @@ def _is_valid_limit(limit: LimitSpec) -> bool:
 
 
 def is_valid_step(step: StepSpec) -> bool:
-    """Return whether a workflow step depends only on earlier steps, and uses only the results of those steps."""
+    """Return whether a workflow step depends only on earlier steps, and takes its inputs only from its dependencies."""
     needs = frozenset(step.needs)
     before = range(1, step.number) if step.number else range(1, STEPS_MAX_COUNT + 1)
     return (
@@ -182,7 +183,7 @@ def is_valid_step(step: StepSpec) -> bool:
 
 
 def is_valid_unique(unique: UniqueKey | UniqueRule) -> bool:
-    """Return whether a deduplication rule or key is within its size and time bounds."""
+    """Return whether a deduplication rule or key has a valid size and valid durations."""
     if not 0 <= unique.per_ms <= DURATION_MAX_MS:
         return False
     if isinstance(unique, UniqueKey):
@@ -211,7 +212,10 @@ def is_valid_spec(spec: TaskSpec) -> bool:
 
 
 def is_valid_pause(pause: Pause) -> bool:
-    """Return whether a pause rule has a valid task name, valid timestamps and an argument filter of bounded size."""
+    """Return whether a rule that pauses jobs is valid.
+
+    The task name and the timestamps must be valid, and the argument filter must not be too large.
+    """
     return (
         _is_name(pause.task)
         and are_valid_numbers(pause.at_ms, pause.until_ms)

@@ -71,7 +71,10 @@ _ADVICE = {
 
 
 def estimate_pages(ops: list[Op]) -> int:
-    """Estimate how many database pages these SQL statements write: one each, plus pages for binary values."""
+    """Estimate how many database pages these SQL statements write.
+
+    The estimate is one page per statement, plus the pages that the binary values fill.
+    """
     size_bytes = sum(len(value) for _, rows in ops for row in rows for value in row if isinstance(value, bytes))
     return len(ops) + size_bytes // PAGE_BYTES
 
@@ -169,9 +172,9 @@ class Journal:
             except WireError as error:  # the row's checksum is valid, so this is an unknown format and not damage
                 if not self.damage:
                     raise DataDirInvalid(
-                        f"{self._file} has rows in an unknown format: run the zhero version that wrote it until its "
-                        "queues are empty, or give this node another data directory (data_dir); the journal is "
-                        "unchanged"
+                        f"{self._file} has rows in an unknown format: either run the zhero version that wrote it "
+                        "until all jobs have finished, or give this node another data directory (data_dir). The "
+                        "journal is unchanged"
                     ) from error
                 self.damage.append(f"{self._file.name}: {error}")
             except (sqlite3.Error, ValueError) as error:
@@ -180,8 +183,8 @@ class Journal:
                 self.damage.append(f"{self._file.name}: {error}")
         if node and not self.damage and not node.startswith(self._prefix):
             raise DataDirInvalid(
-                f"{self.folder} holds the journal of a node with another key: stop that node so that others take over "
-                "its jobs, and give this node another data directory"
+                f"{self.folder} holds the journal of a node with another key. Stop that node, so that other members "
+                "take over its jobs. Then give this node another data directory"
             )
         if self.damage:
             self._quarantine(now_ms)
@@ -247,7 +250,7 @@ class Journal:
         if name != self._cluster.decode() and not self._was_named(name):
             raise DataDirInvalid(
                 f"{self.folder} holds the journal of cluster {name!r}, but this "
-                f"node belongs to {self._cluster.decode()!r}: give it another data directory"
+                f"node belongs to {self._cluster.decode()!r}: give this node another data directory"
             )
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
@@ -457,9 +460,9 @@ class Journal:
         return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
 
     def _release_reserve(self) -> bool:
-        """Report that the disk is full, unless already reported, and delete the reserve file.
+        """Free disk space by deleting the reserve file (a placeholder). Return whether that file existed.
 
-        Return whether it existed.
+        Also report that the disk is full, unless this has already been reported.
         """
         had_reserve = self._reserve.release()
         if not self._is_disk_full:
@@ -468,9 +471,9 @@ class Journal:
         return had_reserve
 
     def _wait_for_space(self) -> bool:
-        """Handle a full disk: delete the reserve file, or wait briefly if it is gone.
+        """Handle a full disk, and return whether to retry the write.
 
-        Return whether to retry the write.
+        Delete the reserve file (a placeholder) to free space. If that file has already been deleted, wait briefly.
         """
         if not self._release_reserve():
             if self._closing.is_set():

@@ -40,7 +40,11 @@ class JournalSummary:
     has_retained_state: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
-        """Return whether the journal may contain its own node's jobs, or replicas for a node that is not in `alive`."""
+        """Return whether the journal must be kept.
+
+        That is the case if the journal might contain jobs of the node that wrote it, or if it has replicas of a node
+        that is not in `alive`.
+        """
         return self.jobs != 0 or not self.replica_sources <= set(alive)
 
 

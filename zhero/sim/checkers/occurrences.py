@@ -33,16 +33,19 @@ from .job_history import JobHistories, JobHistory
 
 _FAULT_WINDOW_US = 12_000_000
 _SLACK_US = 5_000_000
-"""How late a periodic job may start in a healthy cluster that has no other work."""
+"""How late a periodic job is allowed to start in a healthy cluster that has no other work."""
 _ROUNDING_US = 2_000
 _REPORT_MAX_MS = 1_500
 """The maximum time until the primary learns that a periodic job has finished."""
 _START_DELAY_MAX_US = 1_500_000
-"""The maximum time from the due time to the start of an occurrence in a healthy cluster."""
+"""How long after its due time a periodic job must have started, if the cluster is healthy."""
 _FAILOVER_MAX_MS = 12_000
-"""The maximum time for which no node runs the schedules after the owner of the delayed queue has died."""
+"""How long schedules are allowed to stop after the owner of the delayed queue (the elected leader) has died."""
 _DUE_ERROR_MAX_US = 500_000
-"""The maximum error, caused by heartbeat latency, when a node takes over due times and converts them to its clock."""
+"""How much the due time of a schedule can shift when another node takes over the schedule.
+
+The new node converts the due time to its own clock, and the network delay of heartbeats makes that conversion inexact.
+"""
 
 
 @dataclass(slots=True)
@@ -93,7 +96,7 @@ class OccurrenceChecker:
         self._series = {task: _OccurrenceSeries() for task in self._sim_tasks}
 
     def after_step(self, step: TraceStep) -> None:
-        """Record operator actions on schedules, and merges of two schedules for one task."""
+        """Record when an operator changes a schedule, and when two schedules of the same task are merged."""
         self._record_merges(step)
         if step.method == "define":
             self._touch(self._changed_tasks(step), step.at_us)
@@ -110,10 +113,10 @@ class OccurrenceChecker:
                     self._touch([history.task], step.at_us)
 
     def _record_merges(self, step: TraceStep) -> None:
-        """Record when the owner of the delayed queue imports a second schedule for the same task.
+        """Record when the owner of the delayed queue imports a second schedule for a task that already has one.
 
-        The higher occurrence number then applies. In seed 91270174, such a schedule arrived from a replica 15 s after a
-        restart.
+        The merged schedule continues from the higher of the two sequence numbers. For example, in seed 91270174 a
+        second schedule arrived from a replica 15 s after a restart.
         """
         for series in self._series.values() if step.method == "recovered" else ():
             if series.creator == step.node:
@@ -126,9 +129,9 @@ class OccurrenceChecker:
                     self._series[schedule.task].merged_number = schedule.number
 
     def _changed_tasks(self, step: TraceStep) -> Iterable[str]:
-        """Return the tasks whose definitions may have changed when a node received new task definitions.
+        """Return the names of the tasks that may have changed when a node received new task definitions.
 
-        A node that restarts from its journal with identical definitions changes nothing.
+        If a node restarts from its journal with the same definitions as before, no task has changed.
         """
         before, now = self._defined.get(step.node, {}), {spec.name: spec for spec in step.argument}
         self._defined[step.node] = now
@@ -141,7 +144,7 @@ class OccurrenceChecker:
             self._series[task].touched_us = max(self._series[task].touched_us, at_us)
 
     def on_run_start(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> None:
-        """Check the timing and number of a periodic job, when it first starts, against the task's previous job.
+        """Check that a periodic job has the right start time and sequence number, given the task's previous job.
 
         Raises:
             InvariantViolation: The job is early, overlaps, repeats or follows a gap, and no fault explains this.
@@ -175,8 +178,8 @@ class OccurrenceChecker:
     def _may_be_forgotten(self) -> bool:
         """Return whether a schedule without backups may have been lost when the owner of the delayed queue exited.
 
-        The next owner then numbers occurrences by a different clock, while slow workers still start the jobs that the
-        old owner assigned.
+        In that case the next owner derives new sequence numbers for periodic jobs from its own clock. Meanwhile, slow
+        workers can still start jobs that have the old numbers.
         """
         return not self._backups and any(
             process.has_exited and (process.was_killed or process.observed.missed_deadline)
@@ -218,26 +221,28 @@ class OccurrenceChecker:
             self._coverage["due time kept over a blackout"] += 1
             max_us = due_us + _DUE_ERROR_MAX_US + 2 * self._drift_ppm * node.clock.elapsed_us() // 1_000_000
             if schedule.is_waiting and node.clock.true_us(schedule.due_at_ms) > max_us:
-                raise InvariantViolation(f"P4: occurrence {number + 1} was due at {due_us} us but was postponed", task)
+                raise InvariantViolation(
+                    f"P4: periodic job {number + 1} was due at {due_us} us, but a restart postponed it", task
+                )
 
     def _find_objection(self, series: _OccurrenceSeries, history: JobHistory, at_us: int) -> str:
         number, last = history.number, series.history
         if last is None:
             return ""
         if number <= series.number:
-            return f"occurrence {number} started after {series.number}"
+            return f"periodic job {number} started out of order, after job {series.number}"
         if number not in (series.number + 1, series.merged_number + 1):
-            return f"occurrence {number} directly follows {series.number}"
+            return f"periodic jobs were skipped between job {series.number} and job {number}"
         # A run after a revival does not count as an occurrence.
         run_record = [candidate for candidate in last.runs if candidate.run.number][-1]
         if not run_record.ended_us:
-            return f"occurrence {number} started while {series.number} was running"
+            return f"periodic job {number} started while the previous job {series.number} was still running"
         spec = self._spec(history.task)
         period_us = spec.frequency_ms * 1_000_000_000 // (1_000_000 + self._drift_ppm) - _ROUNDING_US
         if not spec.fixed_rate and at_us - run_record.ended_us < period_us:
             return (
-                f"occurrence {number} started only {(at_us - run_record.ended_us) // 1000} ms after "
-                f"{series.number} ended"
+                f"periodic job {number} started too early, only {(at_us - run_record.ended_us) // 1000} ms after "
+                f"job {series.number} ended"
             )
         return ""
 
@@ -247,15 +252,15 @@ class OccurrenceChecker:
         wall_ms = node.wall_clock_ms()
         if cron_time_ms > wall_ms + 2 * SKEW_MAX_MS:
             raise InvariantViolation(
-                f"P4: occurrence {cron_time_ms} started {cron_time_ms - wall_ms} ms early", history.task
+                f"P4: the cron job due at {cron_time_ms} started {cron_time_ms - wall_ms} ms early", history.task
             )
         if last is None:
             return ""
         if cron_time_ms <= series.number:
-            return f"occurrence {cron_time_ms} started after {series.number}"
+            return f"the cron job due at {cron_time_ms} started out of order, after the job due at {series.number}"
         ended_us = last.runs[-1].ended_us
         if not ended_us:
-            return f"occurrence {cron_time_ms} started while {series.number} was running"
+            return f"the cron job due at {cron_time_ms} started while the job due at {series.number} was running"
         # Find the first cron time after the owner must have learned that the previous occurrence had ended.
         from_ms = wall_ms - (at_us - ended_us) // 1000 + _REPORT_MAX_MS
         skipped_ms = next_cron_time(spec.cron, series.number)
@@ -270,8 +275,10 @@ class OccurrenceChecker:
         only_deaths = self._fault_history.only_repaired_deaths(node, series.started_us - _FAULT_WINDOW_US)
         is_touched = series.touched_us >= series.started_us - _SLACK_US
         if only_deaths and not is_touched and skipped_ms > died_ms + _FAILOVER_MAX_MS:
-            raise InvariantViolation(f"P4: cron time {skipped_ms} was skipped long after a failover", history.task)
-        return f"cron time {skipped_ms} was skipped after occurrence {series.number}"
+            raise InvariantViolation(
+                f"P4: the cron job due at {skipped_ms} was skipped although the failover was over", history.task
+            )
+        return f"the cron job due at {skipped_ms} was skipped after the job due at {series.number}"
 
     def _cluster_was_available(self, due_us: int) -> bool:
         """Return whether the cluster could start a job due at `due_us`: a node was up, and no live node was stalled."""
@@ -288,7 +295,7 @@ class OccurrenceChecker:
     # --- liveness -----------------------------------------------------------------------------------------------------
 
     def max_wait_us(self) -> int:
-        """Return the time within which every schedule of an otherwise idle cluster must start an occurrence."""
+        """Return the longest time that an idle cluster is allowed to take to start the next job of every schedule."""
         durations_us = [
             1000
             * (_max_interval_ms(sim_task.spec) + (sim_task.retries + 1) * (sim_task.run_ms[1] + sim_task.backoff_ms[1]))

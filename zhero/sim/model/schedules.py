@@ -100,7 +100,7 @@ class ScheduleModel:
         self._compare(step)
 
     def next_occurrences(self) -> list[tuple[str, JobId]]:
-        """Return the task name and job id of each upcoming occurrence, as job lists show them."""
+        """Return the task name and the job id of the next job of each periodic task, as job lists show them."""
         return [(schedule.task, occurrence_id(schedule.task, schedule.number + 1)) for schedule in self._waiting()]
 
     def _waiting(self) -> Iterator[ModelSchedule]:
@@ -187,11 +187,14 @@ class ScheduleModel:
         return schedule
 
     def _on_skip(self, job: JobId, done: bool, step: TraceStep) -> None:
-        """Handle a cancel call for an id that is either unknown or belongs to the next job of a periodic task."""
+        """Check the reply to a cancel call for a job that does not exist.
+
+        The call must succeed if the id belongs to the next job of a periodic task, and must fail for any other id.
+        """
         planned = [schedule for schedule in self._waiting() if occurrence_id(schedule.task, schedule.number + 1) == job]
         if bool(planned) is not done:
             raise InvariantViolation(
-                f"P7: cancelling an unknown id or upcoming occurrence wrongly returned {done}", job
+                f"P7: a cancel call for an unknown job or a future periodic job wrongly returned {done}", job
             )
         for schedule in planned:
             self._cancelled.append(job)
@@ -203,17 +206,21 @@ class ScheduleModel:
         task, now_ms = entry.header.task, step.now_ms
         schedule, spec = self._schedules.get(task), self._spec(task)
         if schedule is None or spec is None:
-            raise InvariantViolation("P4: an occurrence was created for an undefined or non-periodic task", task)
+            raise InvariantViolation(
+                "P4: a periodic job was created for a task that is undefined or not periodic", task
+            )
         if schedule.stopped:
-            raise InvariantViolation("P4: an occurrence was created for a stopped task", task)
+            raise InvariantViolation("P4: a periodic job was created for a stopped task", task)
         if schedule.running != NO_JOB:
-            raise InvariantViolation("P4: an occurrence was created while the previous one was running", task)
+            raise InvariantViolation("P4: a periodic job was created while the previous one was running", task)
         if entry.number <= schedule.number or entry.job != occurrence_id(task, entry.number):
-            raise InvariantViolation(f"P4: occurrence {entry.number} was created after {schedule.number}", task)
+            raise InvariantViolation(
+                f"P4: periodic job {entry.number} was created out of order, after job {schedule.number}", task
+            )
         if now_ms < schedule.due_ms:
-            raise InvariantViolation(f"P4: an occurrence was created {schedule.due_ms - now_ms} ms early", task)
+            raise InvariantViolation(f"P4: a periodic job was created {schedule.due_ms - now_ms} ms early", task)
         if self._job_model.reply_model.is_leaving:
-            raise InvariantViolation("an occurrence was created during shutdown", task)
+            raise InvariantViolation("a periodic job was created while the node was shutting down", task)
         self._coverage["occurrence"] += 1
         self._coverage["occurrence overdue by periods"] += now_ms - schedule.due_ms > 2 * schedule.frequency_ms
         schedule.number = entry.number
@@ -243,14 +250,14 @@ class ScheduleModel:
             self._coverage["task stopped by an error"] += 1
 
     def _check_waiters(self) -> None:
-        """Check that callers who waited for the next job of a periodic task were notified when it was cancelled."""
+        """Check that cancelling the next job of a periodic task notifies the callers that wait for that job."""
         for job in self._cancelled:
             if self._job_model.state.is_awaited(job):
-                raise InvariantViolation("P7: a caller is left waiting for a cancelled occurrence", job)
+                raise InvariantViolation("P7: a caller is still waiting for a periodic job that was cancelled", job)
         for job, answer in self._job_model.reply_model.occurrence_answers:
             if job not in self._cancelled or answer != JobResult(job, Outcome(Status.CANCELLED)):
                 raise InvariantViolation(
-                    f"P7: waiting for an upcoming occurrence got the wrong reply {format_value(answer)}", job
+                    f"P7: a call that waits for a future periodic job got the wrong reply {format_value(answer)}", job
                 )
 
     def _stop(self, schedule: ModelSchedule) -> None:
@@ -286,7 +293,7 @@ class ScheduleModel:
 
 
 def _due_after(now_ms: int, duration_ms: int) -> int:
-    """Return the first millisecond at which a duration that starts during `now_ms` has certainly passed."""
+    """Return the time `duration_ms` after `now_ms`, plus 1 ms because `now_ms` has been rounded down."""
     return now_ms + duration_ms + 1
 
 
