@@ -169,7 +169,7 @@ class Hub(ScheduleApi):
         kinds = {*map(type, batch)}  # a user may pass anything
         if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
             wrong = next(params for params in batch if not isinstance(params, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"task {name}: `params` must be a dict, not a {type(wrong).__name__}")
+            raise ParamsInvalid(f"task {name}: `params` must be a dict, not {type(wrong).__name__}")
         if local_task is None:
             return await enqueue_all(self, name, batch, options)
         batch = internals(local_task).plain_batch(batch)
@@ -499,6 +499,8 @@ class Hub(ScheduleApi):
         of 32 hexadecimal digits. So if `operation` finds no job with the generated id, or returns False, this method
         also looks the id up as a chosen id.
         """
+        if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+            raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
         job = parse_job_id(job_id)
         not_found: JobNotFound | None = None
         if job is not None:

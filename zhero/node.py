@@ -241,7 +241,9 @@ class Node(Hub):
             TaskInvalid: A definition is invalid. The node keeps its previous tasks.
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
-        by_name = {loaded.name: loaded for loaded in load([run_action, run_flow, run_plan, *tasks])}
+        # Load the user's tasks by themselves first, so that an error gives positions in the user's own list.
+        loaded_tasks = load([run_action, run_flow, run_plan, *load([*tasks])])
+        by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
         with self._tasks_lock:

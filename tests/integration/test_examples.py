@@ -81,7 +81,7 @@ EXPECTED_OUTPUT = {
         "primes: 1229 counted in a child process",
         "primes: 2262 counted in a child process",
         "JobTimedOut: loop_forever ran longer than its timeout",
-        "JobCrashed: crash crashed: the process that ran it died",
+        "JobCrashed: crash crashed",
         "the node still works: 25",
     ],
     "sync_program": [

@@ -516,3 +516,20 @@ def test_starting_and_stopping_nodes_repeatedly_leaks_no_resources() -> None:
         assert len(asyncio.all_tasks()) == 1
 
     asyncio.run(main())
+
+
+def test_duplicate_task_error_gives_positions_in_the_users_list() -> None:
+    tasks = [zhero.task(name="same")(lambda: 1), zhero.task(name="same")(lambda: 2)]
+    with pytest.raises(zhero.TaskDuplicate, match="in item 1 of the list of tasks and in item 2 of"):
+        zhero.Node(tasks)
+
+
+def test_job_handle_in_place_of_an_id_raises_a_clear_error() -> None:
+    async def work() -> None:
+        task = zhero.task(name="one")(lambda: 1)
+        async with zhero.Node([task]) as node:
+            job = await node.enqueue("one")
+            with pytest.raises(TypeError, match=r"must be a string, such as `job\.id`, not Job"):
+                await node.result(job)
+
+    asyncio.run(work())

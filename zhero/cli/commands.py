@@ -147,7 +147,7 @@ def summary(view: ClusterView) -> Iterator[str]:
     for number, (label, count) in enumerate(nonzero):
         yield f"{_pluralize(count, 'job') if not number else count} {label}"
     for limit, count in view.limited.items():
-        yield f"{count} waiting for the limit {limit}"
+        yield f"the limit {limit} blocks {count} of the waiting jobs"
     if not nonzero:
         yield "no jobs"
 
@@ -161,8 +161,8 @@ def _show_details(client: Client, view: ClusterView) -> None:
     owner = view.owner.name if view.owner is not None else "no member"
     for pause_view in view.pauses:
         print("PAUSED", shown_pause(pause_view))
-    print(f"cluster {client.cluster}, delayed queue owned by {owner}, up {format_duration(view.uptime_ms)}")
-    print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" dead {view.dead}")
+    print(f"cluster {client.cluster}, elected leader: {owner}, up {format_duration(view.uptime_ms)}")
+    print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
     if view.limited:
         print("limits  ", "  ".join(f"{limit} {count}" for limit, count in view.limited.items()))
     print()

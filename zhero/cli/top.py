@@ -61,9 +61,9 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     """Yield the lines of one screen of `zhero top`. Job rates are measured since the `previous` sample."""
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
-    yield printable(f"cluster {cluster}, delayed queue owned by {owner}, at {time.strftime('%H:%M:%S')}")
+    yield printable(f"cluster {cluster}, elected leader: {owner}, at {time.strftime('%H:%M:%S')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
-    yield f"queues   {queues}  dead {status.dead}  under-replicated {status.degraded}"
+    yield f"queues   {queues}  failed {status.dead}  under-replicated {status.degraded}"
     if status.silent:
         yield printable(f"no reply from {', '.join(status.silent)}: their jobs are not counted")
     yield ""

@@ -104,7 +104,7 @@ class Arguments:
         if len(call.args) > count:
             if not self._varargs_name:
                 raise ParamsInvalid(
-                    f"task {name}: the function takes {count} positional arguments, got {len(call.args)}"
+                    f"task {name}: too many positional arguments: got {len(call.args)}, but the function takes {count}"
                 )
             params[self._varargs_name] = call.args[count:]
         reserved = {

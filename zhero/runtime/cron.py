@@ -87,7 +87,8 @@ def parse_zone(value: object) -> str:
         known = {zone.lower(): zone for zone in available_timezones()}
         if not known:
             raise ValueError(_TZDATA_MISSING) from None
-        suggestion = closest_match(name.lower(), known)
+        # An abbreviation such as "CEST" resembles only other abbreviations, which belong to other parts of the world.
+        suggestion = None if name.isupper() and name.lower() not in known else closest_match(name.lower(), known)
         hint = f"; did you mean {known[suggestion]!r}?" if suggestion else '; use a name such as "Europe/Berlin"'
         raise ValueError(f"unknown time zone{hint}") from None
     return name

@@ -350,7 +350,8 @@ class Driver:
     def _log_dropped_frames(self) -> None:
         dropped = self._network.dropped()
         if dropped:
-            self._log.info("· dropped %s", " ".join(f"{reason!r}={count}" for reason, count in dropped.items()))
+            counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
+            self._log.info("· network messages dropped %s (this loses no job)", counts)
 
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""

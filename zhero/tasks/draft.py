@@ -62,7 +62,7 @@ class Draft:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             type_name = type(fields).__name__
-            raise ParamsInvalid(f"expected a dict with the job's `name` and `params`, not a {type_name}{hint}")
+            raise ParamsInvalid(f"expected a dict with the job's `name` and `params`, not {type_name}{hint}")
         try:
             job_fields: dict[str, Any] = dict(zip(_normalize_names(*fields), fields.values(), strict=True))
         except ValueError as error:
@@ -74,7 +74,7 @@ class Draft:
         if task is None:
             raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name))
         if params is not None and not isinstance(params, _MAPPING):
-            raise ParamsInvalid(f"task {name}: `params` must be a dict, not a {type(params).__name__}")
+            raise ParamsInvalid(f"task {name}: `params` must be a dict, not {type(params).__name__}")
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task

@@ -135,8 +135,9 @@ def frequency_ms(value: object) -> int:
         raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
+        problem = f", but {period_ms} looks like seconds" if is_seconds else f" and must be at least {FREQUENCY_MIN_MS}"
         raise ValueError(
-            f"`frequency` is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_seconds_hint(period_ms)}"
+            f"`frequency` is in milliseconds{problem}; {_seconds_hint(period_ms)}"
             + (f"; if you do mean {period_ms} ms, write timedelta(milliseconds={period_ms})" if is_seconds else "")
         )
     return period_ms

@@ -391,7 +391,7 @@ def _parse_schedule(
         field_name, value = "cron", cron
         fields = "" if cron is None else parse_expression(cron)
         if bool(fields) == bool(every_ms):
-            raise ValueError("pass exactly one of cron and frequency")
+            raise ValueError("a schedule needs either `cron` or `frequency`, but not both")
         field_name, value = "tz", tz
         zone = parse_zone(tz)
         field_name, value = "times", times

@@ -167,7 +167,7 @@ class Signature:
             if len(args) > count:
                 if not self._var_positional:
                     raise ParamsInvalid(
-                        f"task {task}: the function takes {count} positional arguments, got {len(args)}"
+                        f"task {task}: too many positional arguments: got {len(args)}, but the function takes {count}"
                     )
                 params[self._var_positional] = list(args[count:])
             for key in kwargs:

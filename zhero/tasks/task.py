@@ -253,7 +253,7 @@ class Task(TaskInternals):
         for params in () if {*map(type, batch)} == {dict} else batch:
             if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
                 raise ParamsInvalid(
-                    f"task {task.name}: enqueue_many takes one dict for each job, not a {type(params).__name__}"
+                    f"task {task.name}: enqueue_many takes one dict for each job, not {type(params).__name__}"
                 )
         sent = task.plain_batch(batch)
         with task.redacting_errors(*sent):

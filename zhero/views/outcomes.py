@@ -24,7 +24,7 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
     Status.TIMED_OUT: (JobTimedOut, "ran longer than its timeout"),
     Status.CANCELLED: (JobCancelled, "was cancelled"),
     Status.DISCARDED: (JobDiscarded, "was discarded by its task"),
-    Status.CRASHED: (JobCrashed, "crashed: the process that ran it died"),
+    Status.CRASHED: (JobCrashed, "crashed"),
     Status.LOST: (
         JobLost,
         "is lost: its node died or stopped, and the job may have been running at that time. The job was not "

@@ -173,7 +173,7 @@ def test_long_status_shows_members_queues_and_schedules(capsys: Capture) -> None
         "1.08m",
     ):
         assert word in words
-    assert " ".join(words).find("global 3 local 0 delayed 1 processing 2 dead 4") > 0
+    assert " ".join(words).find("global 3 local 0 delayed 1 processing 2 failed 4") > 0
     assert "gone" in captured.err
 
 
@@ -215,7 +215,7 @@ def test_status_command_prints_a_one_line_summary(capsys: Capture) -> None:
     run_command(lambda call: idle, "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, no jobs\n"
     run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status")
-    assert "3 waiting, 1 scheduled, 4 failed, 2 waiting for the limit sync()" in capsys.readouterr().out
+    assert "3 waiting, 1 scheduled, 4 failed, the limit sync() blocks 2 of the waiting jobs" in capsys.readouterr().out
     run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status", "--long")
     assert "limits   sync() 2" in capsys.readouterr().out
     run_command(lambda call: replace(idle, dead=1), "status")

@@ -553,7 +553,7 @@ def test_job_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
         ({"name": "where", "runAt": 1e18}, ParamsInvalid, "ten years"),
         ({"name": "where", "toAnnounce": "no"}, ParamsInvalid, "announce='no'"),
         ({"name": "where", "runAtt": 5}, ParamsInvalid, "'runAtt'; did you mean run_at"),
-        ({"name": "where", "params": 5}, ParamsInvalid, "`params` must be a dict, not a int"),
+        ({"name": "where", "params": 5}, ParamsInvalid, "`params` must be a dict, not int"),
         ({"name": "where", "params": {"a": 1}}, ParamsInvalid, "task where: unexpected argument 'a'"),
         ({"name": "sendEmail"}, ParamsInvalid, "'to' is missing"),
         ({"name": "sendEmail", "params": {"to": object()}}, ParamsInvalid, r"params\['to'\]"),

@@ -165,9 +165,9 @@ def test_dict_passed_by_the_caller_is_copied() -> None:
 @pytest.mark.parametrize(
     ("function", "args", "kwargs", "message"),
     [
-        (one_by_one, ("ann", "x", "y"), {}, "takes 2 positional arguments, got 3"),
+        (one_by_one, ("ann", "x", "y"), {}, "got 3, but the function takes 2"),
         (one_by_one, ("ann",), {"to": "bob"}, "'to' is given twice"),
-        (any_keys, (1,), {}, "takes 0 positional arguments"),
+        (any_keys, (1,), {}, "too many positional arguments: got 1"),
         (as_dict, ({}, {}), {}, "or one dict"),
         (as_dict, ({},), {"a": 1}, "or one dict"),
         (as_dict, (5,), {}, "or one dict"),
