@@ -65,18 +65,18 @@ class Settings:
         backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
             that many.
         accept_timeout: The time in seconds that an enqueue call waits for replication.
-        join: The endpoints of nodes to join. Every address of a host name is tried. If empty, the node joins this
-            user's nodes on this host.
-        advertise: The address at which peers reach this node, if it differs from `bind`, as behind a proxy or in a
-            container. Heartbeats use the next port. Port 0 advertises the bound ports.
+        join: The endpoints of the nodes to join. If a host name has several addresses, all of them are tried. If the
+            list is empty, the node joins the nodes that the same user runs on this host.
+        advertise: The address at which peers reach this node, if it differs from `bind`, such as behind a proxy or in a
+            container. Heartbeats use this port plus one. Port 0 stands for the ports that the node listens on.
         profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
         solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueue calls wait until
             then.
         stuck_after: The time in seconds for which the event loop may be blocked before peers declare this node dead.
         partition: The behaviour during a network partition. With "available", both sides keep working and a job may run
             on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
-        quorum: With "majority", the number of members that must see each other. Use more than half of a fixed cluster
-            size, or 0 for more than half of the known members.
+        quorum: With `partition="majority"`, the number of members that must be able to reach each other. Use more than
+            half of a fixed cluster size, or 0 for more than half of the member list.
         drain_timeout: The time in seconds that running jobs get to finish when the node stops.
         max_running: The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all
             members.
@@ -87,20 +87,21 @@ class Settings:
         id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
             enqueuing the same id returns the same job.
         data_dir: The journal folder, or None for no journal. The default is a folder in the project.
-        durability: The kind of failure that an accepted job survives: "memory", "process" or "power".
+        durability: The kind of failure that an accepted job survives. With "process", the job survives a crash of the
+            process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
         runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
             user.
-        secret: The shared secret that peers and clients must have. With several, the node listens with the first and
-            accepts all. The default is the user's secret on this host, and limits the node to this host.
+        secret: The shared secret that peers and clients must have. If several are given, the node listens with the
+            first secret and accepts all of them. The default is a per-user secret that works only on this host.
         secret_file: A file that contains the secrets, one per line.
         insecure: Whether to disable authentication and encryption. Anyone who reaches the node can then read and
             enqueue jobs.
         key_file: A file with this node's own private key, used instead of a shared secret.
         allow: With `key_file`, the public keys that may connect, or files with one key per line.
         identity: The keys that were read from `key_file` and `allow`.
-        uses_journal_slot: Whether the journal is in the first free subfolder of `data_dir`, as with "auto".
-        is_journal_optional: Whether the journal exists only by default. The node then works without it if necessary,
-            and never refuses a job or delays one for long because of it.
+        uses_journal_slot: Whether the journal is in the first free subfolder of `data_dir`, as with `data_dir="auto"`.
+        is_journal_optional: Whether the journal is on by default, and was not configured by the user. If such a journal
+            fails or is slow, the node continues to accept jobs without it.
         project: The project that this process belongs to.
         title: The project's name in `pyproject.toml`, if it has one.
         origins: The source of each setting's value, by setting name.
@@ -142,7 +143,7 @@ class Settings:
     origins: Mapping[str, str] = field(repr=False, compare=False)
 
     def as_cluster(self) -> Cluster:
-        """Return the description of the cluster that these settings select."""
+        """Return a `Cluster` object with the name, endpoints and credentials that are needed to join the cluster."""
         former: tuple[str, ...] = ()
         name_origin = name_warning = ""
         if is_reloader():
@@ -159,19 +160,18 @@ class Settings:
         return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
 
     def slots(self) -> list[Path]:
-        """Return the directories that can contain journals of this project's nodes, one per numbered subfolder.
+        """Return the directories in which nodes of this project may have stored journals.
 
-        The list is empty if this node has no journal, or has a fixed journal folder.
+        Each directory has one numbered subfolder per journal. The list is empty if this node has no journal, or if the
+        user has configured a fixed journal folder.
         """
         return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
 
     def former_slots(self) -> list[Path]:
-        """Return the directories that might still contain journals from earlier releases of the application.
-
-        zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
-        """
+        """Return the directories that might still contain journals from earlier deployments of the application."""
         if not self.uses_journal_slot or is_test():
             return []
+        # zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         candidates = [(folder, self.cluster) for folder in self.project.deployment.releases]
         if self.origins["cluster"] == "default":
             candidates += self.project.former_clusters(self.title)
@@ -196,8 +196,9 @@ class Settings:
         )
 
     def for_current_process(self) -> Settings:
-        """Return a copy of these settings with a recomputed default node name, because a forked child has a new process
-        id.
+        """Return these settings with the default node name updated for the current process.
+
+        The default name contains the process id, which changes after a fork. A name that the user has set is kept.
         """
         return replace(self, name=_default_name()) if self.origins["name"] == "default" else self
 
@@ -257,7 +258,7 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         values["data_dir"] = _journal_root(config.project) / values["cluster"]
     if values["data_dir"] is None and wants_journal:
         raise ConfigError(
-            f"durability = {values['durability']!r} ({origins['durability']}): this durability needs a journal, but "
+            f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
             f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
     if values["quorum"] and values["partition"] != "majority":
@@ -282,11 +283,12 @@ def _default_name() -> str:
 
 
 def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
-    """Override the settings if this process is the auto-reloader of a development server.
+    """Change the settings so that this process has its own cluster, no journal and no workers.
 
-    The reloader loads the application but serves no requests; its child process does. Only the child may use the
-    configured port and journal, and run jobs.
+    Call this function in the auto-reloader process of a development server.
     """
+    # The reloader loads the application, but only its child process serves requests. Only that child may use the
+    # configured port and journal, and run jobs.
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
     values["workers"] = 0
@@ -299,10 +301,10 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
 
 
 def _journal_root(project: Project) -> Path:
-    """Choose the folder in which the nodes of a project keep their journals.
+    """Return the folder in which the nodes of a project keep their journals.
 
-    Prefer the project folder that survives deployments. If it is not writable, use the systemd or XDG state directory.
-    As a last resort, use the folder of the current release.
+    The first choice is a folder in the project that is kept when a new release is deployed. If that folder is not
+    writable, the systemd or XDG state directory is used. The last choice is the folder of the current release.
     """
     state_dirs = [
         Path(path)
@@ -360,12 +362,14 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
 
 
 def _choose_security(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:
-    """Choose among `secret`, `secret_file`, `insecure` and `key_file`, and read the files of the chosen setting.
+    """Decide which one of `secret`, `secret_file`, `insecure` and `key_file` applies, and update `values`.
 
-    The choice comes from the first source (arguments, environment, project file) that sets any of the four.
+    The sources are searched in order: arguments, environment, project file. The first source that has one of the four
+    settings wins. If the winning setting names a file, the file is read.
 
     Raises:
-        ConfigError: One source sets two of them, a file is invalid, or only one of `key_file` and `allow` is set.
+        ConfigError: One source has two of the four settings, a file is invalid, or only one of `key_file` and `allow`
+            is set.
     """
     for source in sources:
         configured = [name for name in SECURITY_SETTINGS if values[name] and origins[name] == source.origin(name)]
@@ -391,8 +395,8 @@ def _choose_security(values: dict[str, Any], origins: dict[str, str], sources: l
         values["identity"] = read_identity(values["key_file"], values["allow"])
     elif values["allow"] and origins["key_file"] == "default":
         raise ConfigError(
-            f"allow ({origins['allow']}): this setting needs `key_file` too, the file with this node's private key "
-            "from `zhero keygen --node`"
+            f"allow ({origins['allow']}): this setting needs `key_file` too. Set `key_file` to the file with this "
+            "node's private key, which `zhero keygen --node` creates"
         )
 
 
@@ -412,12 +416,10 @@ def _require_secret_for_remote_access(settings: Settings) -> None:
 
 
 def _check_advertised_port(settings: Settings) -> None:
-    """Raise `ConfigError` if `advertise` has a fixed port but `bind` picks a random port.
-
-    A proxy could not forward the advertised port to a port that it does not know in advance.
-    """
+    """Raise `ConfigError` if `advertise` has a fixed port but `bind` picks a random port."""
     _, port = parse_endpoint(settings.bind) or ("", 0)
     _, advertised = parse_endpoint(settings.advertise or "") or ("", 0)
+    # A proxy must know in advance to which port it forwards the advertised port.
     if advertised and not port:
         raise ConfigError(
             f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): this address has a fixed port, "

@@ -43,7 +43,7 @@ def main(arguments: list[str] | None = None) -> int:
     mode.add_argument("--seeds", type=int, metavar="N", help="run N consecutive seeds")
     mode.add_argument("--failed", action="store_true", help="run every seed that has failed in the past")
     mode.add_argument("--soak", action="store_true", help="run new seeds until --minutes have passed")
-    parser.add_argument("--trace", action="store_true", help="with --seed: print every step")
+    parser.add_argument("--trace", action="store_true", help="with --seed: print every step of the simulation")
     parser.add_argument(
         "--from", type=int, dest="first", metavar="K", help="first seed (default: 0; random with --soak)"
     )
@@ -115,14 +115,12 @@ def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple
 
 
 def run_failed(processes: int) -> int:
-    """Run every seed in `FAILED_SEEDS` and return the exit code.
-
-    Unlike `run`, this function does not fail if a situation that `coverage` lists has never occurred.
-    """
+    """Run the simulations of all seeds in `FAILED_SEEDS`. Return 1 if any of them fails, and 0 otherwise."""
     summary = summarize(
         chain.from_iterable(run_seeds(seeds, processes, disks) for disks, seeds in FAILED_SEEDS.items())
     )
     print(f"previously failed: {summary.format_line()}")
+    # Unlike `run`, do not require that the simulations cover all situations that the module `coverage` lists.
     return 1 if summary.failed else 0
 
 

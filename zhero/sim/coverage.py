@@ -1,7 +1,7 @@
-"""The situations that simulations must cover. Each name is a key of `Simulation.coverage`.
+"""The situations that simulations must cover, such as a retry or a full disk.
 
-A checker can only find bugs in situations that occur. A run of many seeds therefore fails if one of these counters
-stays at zero, which means that the workload or the fault injection has a gap.
+`Simulation.coverage` counts how often each situation occurs, under the names that are listed here. A checker can find
+bugs only in situations that occur. A run of many simulations therefore fails if one of these counters stays at zero.
 """
 
 from __future__ import annotations

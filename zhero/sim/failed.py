@@ -111,4 +111,4 @@ FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
         900411,
     ),
 }
-"""The seeds, keyed by the value of `--disks` with which they failed."""
+"""The seeds of simulations that have failed in the past, grouped by the `--disks` option that was used."""

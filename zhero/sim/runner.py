@@ -22,9 +22,9 @@ from .trace import InvariantViolation
 from .workload import Feature
 
 COVERAGE_MIN_SEEDS = 60
-"""A run of at least this many seeds fails unless each of the `COMMON_SITUATIONS` occurs in some simulation.
+"""The number of simulations from which a run fails unless each of the `COMMON_SITUATIONS` has occurred.
 
-If this many of the seeds have disks, they must also cover all `DISK_SITUATIONS`.
+If at least this many of the simulations have disks, each of the `DISK_SITUATIONS` must occur too.
 """
 RARE_COVERAGE_MIN_SEEDS = 400
 """A run of at least this many seeds fails unless each of the `RARE_SITUATIONS` occurs in some simulation."""
@@ -142,7 +142,7 @@ class SeedSummary:
         return (
             f"{self.seeds_count} seeds, {len(self.failed)} failed: {self.virtual_s:.0f} s virtual, "
             f"{self.steps_count} steps, {self.jobs_count} jobs, {self.cpu_s:.1f} s of CPU "
-            f"({mean_s:.2f} per seed, at most {self.cpu_max_s:.2f})"
+            f"(per seed: mean {mean_s:.2f} s, maximum {self.cpu_max_s:.2f} s)"
         )
 
     def format_lines(self) -> Iterator[str]:
@@ -151,5 +151,8 @@ class SeedSummary:
         for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *DISK_SITUATIONS]:
             yield f"{name:<{width}} {self.coverage[name]:>9}"
         if self.missing_coverage and self.seeds_count >= COVERAGE_MIN_SEEDS:
-            yield f"! never happened: {', '.join(self.missing_coverage)}: the workload has a coverage gap"
+            yield (
+                f"! never happened: {', '.join(self.missing_coverage)}. "
+                "The simulations must cover each of these situations"
+            )
         yield self.format_line()

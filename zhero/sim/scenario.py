@@ -1,8 +1,8 @@
 """The scenario of a simulation: how many nodes it has, how they find each other, and which faults are injected.
 
-Each scenario enables only some kinds of faults (swarm testing). If everything failed at once, the bugs that need a
-quiet minute to appear would stay hidden. Some scenarios have no faults, which verifies that a healthy cluster stays
-healthy.
+Each scenario enables only some kinds of faults (swarm testing). Some bugs appear only after a long time without faults,
+and would stay hidden if every simulation injected every kind. Some scenarios have no faults at all, to verify that a
+healthy cluster stays healthy.
 """
 
 from __future__ import annotations
@@ -37,18 +37,22 @@ FAULTS: dict[str, tuple[int, int]] = {
     "false hint": (2_000, 8_000),
     "twin": (15_000, 40_000),
 }
-"""The lower and upper bound of the mean time between two faults of each kind, in simulated milliseconds.
+"""For each kind of fault, the range from which a simulation draws the mean time between two such faults, in ms.
 
-A "split" is a network partition, and a "bridge" is a partition in which one node reaches both sides. A "swizzle"
-isolates several nodes one after another. A "loss" breaks connections, and a "false hint" reports a broken connection
-that is intact. A "twin" is a second process with an existing node id.
+Some of the names need an explanation:
+
+- "split": a network partition.
+- "bridge": a network partition in which one node reaches both sides.
+- "swizzle": several nodes are isolated one after another.
+- "loss": connections break.
+- "false hint": a node is notified that a connection has broken, although it has not.
+- "twin": a second process starts with an existing node id.
 """
 
 FIREWALL = (3_000, 12_000)
-"""The lower and upper bound of the mean time between two faults in which a firewall briefly refuses connections.
+"""The range from which a simulation draws the mean time between two firewall faults, in milliseconds.
 
-A real firewall does this when its rules are reloaded. One in `_FIREWALL_EVERY` seeds has this fault. The choice uses a
-separate random generator, so it does not change the simulations of other seeds.
+In a firewall fault, connections are briefly refused, as when a real firewall reloads its rules.
 """
 _FIREWALL_EVERY = 8
 
@@ -141,6 +145,8 @@ def _draw_faults(rng: Random, nodes: int, *, is_large: bool, calm: bool) -> dict
 
 
 def _draw_firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
+    # One in `_FIREWALL_EVERY` seeds has this fault. Use a separate random generator, so that this choice does not
+    # change the simulation's other random choices.
     rng = Random(f"firewall of {seed}")
     has_firewall = rng.randrange(_FIREWALL_EVERY) == 0 and 1 < nodes < LARGE_CLUSTER_COUNT and not calm
     return {"firewall": rng.randint(*FIREWALL)} if has_firewall else {}
@@ -157,21 +163,20 @@ OUTAGES: dict[str, tuple[int, int]] = {
     "failing sync": (8_000, 25_000),
     "damage": (8_000, 25_000),
 }
-"""The lower and upper bound of the mean time between two disk faults or outages of each kind, in simulated ms."""
+"""For each kind of disk fault or outage, the range from which the mean time between two of them is drawn, in ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskScenario:
-    """The disks of a simulation and the outages to inject.
-
-    These values are drawn from a separate generator, so they do not alter the seeds without disks.
+    """The disks of a simulation, and the disk faults and outages to inject.
 
     Attributes:
-        share: The fraction of addresses that have a disk.
-        levels: The durability levels from which each journal draws its own.
+        share: The fraction of nodes that have a disk.
+        levels: The possible durability levels. Each journal gets one of them at random.
         outages: The mean interval in milliseconds for each enabled kind of outage.
-        restart_probability: The probability that a node restarts from an unused disk when all faults are healed.
-        wait_ms: How long a node waits for an optional journal. 0 means that journals are required.
+        restart_probability: The probability that a stopped node restarts from its disk after all faults have ended.
+        wait_ms: How long an enqueue call waits for a journal write if journals are optional. 0 means that journals are
+            required.
     """
 
     share: float = 1.0
@@ -194,6 +199,7 @@ class DiskScenario:
 
     @classmethod
     def draw(cls, rng: Random, *, calm: bool) -> DiskScenario:
+        # Disks have their own random generator, so that these choices do not change the simulations without disks.
         share = rng.choice((0.3, 0.5, 0.8, 0.3, 0.5))
         return cls(
             share=rng.choice((1.0, 1.0, 1.0, 0.6)),

@@ -50,16 +50,14 @@ JOBS_MIN_COUNT = 120
 """The number of jobs that a simulation must create before its callers stop sending requests."""
 LOAD_MAX_US = 90_000_000
 CLUSTER_LOAD_US = (8_000_000, 20_000_000, 2_000_000)
-"""How long callers send requests to a cluster: the minimum time, the maximum time, and the time subtracted per node.
+"""The values that determine how long callers send requests to a cluster: (minimum, maximum, reduction per node).
 
-A larger cluster does more work per second, so it needs less time.
+The duration is the maximum minus the reduction for each node, but never less than the minimum.
 """
 HEALTHY_PERIOD_US = 25_000_000
+"""How long the cluster runs without faults before the simulation kills all nodes near its end."""
 RESTART_PERIOD_US = 12_000_000
-"""The time that the nodes are given to restart after the simulation has killed all of them near its end.
-
-`HEALTHY_PERIOD_US` is the time without faults before they are killed.
-"""
+"""The time that the nodes are given to restart after the simulation has killed all of them near its end."""
 STALL_MAX_US = 300_000_000
 _CLOCK_OFFSET_MAX_MS = 3_600_000
 _POLL_INTERVAL_US = 100_000
@@ -75,9 +73,9 @@ class Simulation:
         options: Limits and load settings. Drawn from the seed if omitted.
         scenario: The cluster's shape and faults. Drawn from the seed if omitted.
         sim_tasks: The tasks. Drawn from the seed if omitted.
-        disks: A disk scenario, or which simulations get a random one: "some", "all" or "none". The three strings apply
-            only if the scenario is drawn too.
-        features: Optional features whose tasks are added. Ignored for a single node without a disk.
+        disks: The disk scenario. Alternatively "some", "all" or "none", which selects how many seeds get a random disk
+            scenario. If `scenario` is given, each of these strings means "none".
+        features: The optional features to test, such as "cron". Ignored for a single node without a disk.
     """
 
     def __init__(
@@ -148,7 +146,7 @@ class Simulation:
         self._load_ends_us = 0
 
     def wall_clock_ms(self, address: str) -> int | None:
-        """Return the wall clock at an address in ms since the epoch, or None if wall clocks are not simulated."""
+        """Return the wall clock time of the node at `address`, or None if wall clocks are not simulated."""
         return self.start_ms + self.now_us // 1000 + skew_ms(address) if self._has_wall_clocks else None
 
     def _draw_disks(self, disks: DiskScenario | DiskMode) -> DiskScenario | None:
@@ -166,7 +164,7 @@ class Simulation:
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation has a single node without a disk. Only such a node is compared with the model."""
+        """Whether the simulation checks its node against the reference model. This requires one node and no disk."""
         return self.scenario.nodes == 1 and self.disks is None
 
     def _draw_addresses(self) -> list[SimAddress]:
@@ -380,6 +378,7 @@ class Simulation:
         self._load_ends_us = self.options.load_ms * 1000
         if self.scenario.nodes > 1:
             min_us, max_us, reduction_us = CLUSTER_LOAD_US
+            # A larger cluster does more work per second, so it needs less time.
             self._load_ends_us = min(self._load_ends_us, max(min_us, max_us - reduction_us * self.scenario.nodes))
         self.start()
         if self._has_callers:

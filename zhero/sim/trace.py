@@ -50,8 +50,9 @@ from ..views.log import format_event
 _LIST_MAX_COUNT = 6
 _BYTES_MAX = 12
 _TRACE_TAIL_COUNT = 30
+# The first lines usually show how the affected job was enqueued.
 _TRACE_HEAD_COUNT = 10
-"""The number of leading lines that are kept when a long trace is shortened. They show how the job was enqueued."""
+"""The number of lines that are kept at the start of a long trace when the trace is shortened."""
 _LINE_MAX_CHARS = 300
 _CONTEXT_CHARS = (60, 160)
 _MEMBERSHIP_EVENTS = (
@@ -72,8 +73,7 @@ class TraceStep:
         node: The name of the node.
         method: The name of the input, which is usually the engine method that was called.
         argument: The value passed to the engine.
-        calls: The calls in this input, in order, each with its caller. With a single node, an enqueue call made before
-            the node joined is listed in the step in which it joins.
+        calls: The calls in this input, in order, each with its caller. For an exception, see `SimNode._defer_enqueues`.
         entries: The new log entries, each with the name of its shard.
         effects: The effects that the engine returned.
         joins_now: Whether the node became a member in this step.
@@ -266,9 +266,9 @@ class InvariantViolation(Exception):
         self.trace: list[str] = []
 
     def attach_trace(self, steps: Sequence[TraceStep]) -> None:
-        """Attach the trace lines that explain this violation.
+        """Store in `trace` the lines of the simulation's trace that explain this violation.
 
-        These lines are attached:
+        These lines are stored:
 
         - Each line that mentions one of `subjects`, such as the id of the affected job.
         - The first line of each simulation step that has such a line.

@@ -56,7 +56,7 @@ class SimTask:
         spec: The task definition.
         run_ms: The minimum and maximum duration of a run.
         ends: The ways in which a run can end, each with its relative weight.
-        retries: The number of failures after which the job is retried.
+        retries: The maximum number of times that a failed job is retried.
         backoff_ms: The minimum and maximum delay before a retry.
         stoppable: Whether the executor can interrupt a run.
     """
@@ -150,7 +150,7 @@ CRON_TASKS = (
 """Tasks with a cron schedule, added by `--cron`."""
 
 WORKFLOW_TASKS = (SimTask(TaskSpec(WORKFLOW_TASK), run_ms=(0, 50), ends=(("snooze", 1),)),)
-"""The built-in workflow task, added by `--flows`. Workflow steps are jobs of the other tasks."""
+"""The built-in task that runs workflows. The simulator's `--flows` option adds this task."""
 
 _SHARED_LIMIT = LimitSpec("shared", running=2)
 LIMITED_TASKS = (
@@ -183,10 +183,7 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
 _SMALL_CHUNKS_EVERY = 4
-"""One in this many simulations transfers shards in tiny parts.
-
-Even a shard with only two jobs then needs several messages.
-"""
+"""One in this many simulations splits shard transfers into tiny chunks, to test transfers of several messages."""
 _SMALL_CHUNKS_REMAINDER = 1
 
 
@@ -264,8 +261,8 @@ class Workload:
     Args:
         sim_tasks: The tasks to use. None means all of `ENQUEUED_TASKS` and some of `PERIODIC_TASKS`.
         periodic_share: The fraction of `PERIODIC_TASKS` to use if `sim_tasks` is None.
-        is_single_node: Whether there is only one node. Only then may a code reload change the period of a task, because
-            the nodes of a cluster must agree on a task's definition.
+        is_single_node: Whether the simulation has only one node. If true, simulated code reloads may change the period
+            of a task.
         feature_tasks: Additional tasks. If there are any, callers also pause tasks.
     """
 
@@ -348,7 +345,7 @@ class Workload:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
     def draw_enqueue(self, ids: IdSource) -> Call:
-        """Return a random ordinary enqueue call. It is used to test a node that is shutting down."""
+        """Return a random call that enqueues one job without a delay."""
         return self._enqueue_single(ids)
 
     def draw_reloaded_specs(self) -> list[TaskSpec]:
@@ -359,6 +356,7 @@ class Workload:
             spec = sim_task.spec
             if rng.random() < 0.12:
                 continue
+            # The nodes of a cluster must agree on a task's definition, so only a single node may change a period.
             if self._is_single_node and spec.frequency_ms and rng.random() < 0.3:
                 period_ms = rng.choice((0, spec.frequency_ms // 2, spec.frequency_ms * 3))
                 spec = replace(spec, frequency_ms=period_ms, fixed_rate=rng.random() < 0.5)
@@ -450,12 +448,10 @@ class Workload:
         return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps)
 
     def _pause(self, ids: IdSource) -> Call:
-        """Return a random call that pauses or resumes a task.
-
-        The pause is always short, because all jobs must finish before the simulation ends.
-        """
+        """Return a random call that briefly pauses a task, or resumes it."""
         rng = self._rng
         where = rng.choice((NO_PARAMS, encode({"text": "xxx"}, "params")))
+        # Keep the pause short, because all jobs must finish before the simulation ends.
         return PauseJobs(rng.choice(self.sim_tasks).spec.name, where, rng.randint(1, 5_000), rng.random() < 0.3)
 
     def _enqueue_over_limit(self, ids: IdSource) -> Call:

@@ -1,9 +1,8 @@
-"""Checks that a broadcast (a job with scope "all") runs once on every member that has the task and a worker (P5).
+"""Checks that a broadcast job runs once on every member that has the job's task and a worker (guarantee P5).
 
-A broadcast creates one *child job* per member. Only the primary knows exactly when it created them, so this checker
-uses a conservative rule. It considers only members that had the task and a worker, and suffered no fault, from before
-the enqueue call until the broadcast finished. Each of these members must have run its child job and must appear in the
-result.
+A broadcast creates one *child job* per member. The checker cannot see exactly when that happens. It therefore checks
+only the members that were healthy and able to run the task from before the enqueue call until the broadcast finished.
+Each of these members must have run its child job, and must appear in the broadcast's result.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory
 
 _PROPAGATION_US = 3_000_000
-"""The time within which every node is sure to learn of a new member and its tasks."""
+"""The maximum time until every node has received the news of a new member and of that member's tasks."""
 
 
 class BroadcastChecker:
@@ -82,10 +81,10 @@ class BroadcastChecker:
         return child is not None and bool(child.runs)
 
     def _required_members(self, primary: SimNode, history: JobHistory, since_us: int) -> list[SimNode]:
-        """Return the members that were required to run this broadcast.
+        """Return the members that were required to run this broadcast job.
 
-        A member was required to run it if, ever since `since_us`, the member was able to run the task and the primaries
-        of the broadcast knew the member.
+        A member is included if it has been healthy and able to run the task ever since `since_us`. For all that time,
+        it must also have been in the member list of the job's primary and of the node that accepted the job.
         """
         primaries = [primary] if history.acceptor is None else [primary, history.acceptor]
         return [
@@ -106,9 +105,7 @@ class BroadcastChecker:
         ]
 
     def _ran_older_child(self, job: JobId, member: SimNode) -> bool:
-        """Return whether the member ran an earlier broadcast that had the same id.
-
-        The member's job for that earlier broadcast may still be unfinished, because it was retried as a dead letter.
-        """
+        """Return whether the member already ran an earlier broadcast job that had the same id as `job`."""
         child = self._histories.jobs.get(child_job_id(job, member.incarnation.node))
+        # If the member's child job of the earlier broadcast was retried as a dead letter, it may still be unfinished.
         return child is not None and len(child.runs) > 1 and child.revived_us > 0

@@ -1,8 +1,8 @@
-"""The entry point of the cluster checkers: records job histories and passes each event to the relevant checkers.
+"""The entry point of the cluster checkers, which records job histories and passes each event to the checkers.
 
-A model can predict everything that a single node does (see `zhero.sim.model`). In a cluster, jobs move, replicas are
-made and primaries change, so many different executions are correct. These checkers therefore look mainly at the replies
-that callers receive and at the jobs that executors start.
+A model can predict exactly what a single node does (see `zhero.sim.model`). A cluster cannot be predicted, because jobs
+move between nodes and many different executions are correct. The cluster checkers therefore look mainly at what is
+visible from outside: the replies that callers receive, and the jobs that executors start.
 """
 
 from __future__ import annotations
@@ -159,13 +159,11 @@ class ClusterChecker:
         self.fault_history.on_exit(node, self._now_us())
 
     def _count_moves(self, node: SimNode, step: TraceStep) -> None:
-        """Update the coverage counters when a node hands off a shard, or takes over a shard in several parts.
-
-        A node hands off a shard when it shuts down. It also does so when it returns to the cluster and finds that
-        another node has become the primary.
-        """
+        """Count, for the coverage report, the shard handoffs and multi-message takeovers that this node sends."""
         for effect in step.effects:
             if isinstance(effect, Send) and any(isinstance(message, HandoffChunk) for message in effect.frame.reliable):
+                # A node hands off a shard when it shuts down. It also hands off a shard when it returns to the cluster
+                # and finds that another node has become the shard's primary.
                 self._coverage["handoff on shutdown" if node.observed.is_leaving else "reconcile"] += 1
             if isinstance(effect, Send) and any(
                 isinstance(message, ShardMoved) and message.more for message in effect.frame.reliable

@@ -33,15 +33,18 @@ class DiskLoss:
 
 @dataclass(slots=True)
 class DiskHistory:
-    """The record of one simulation's disk data losses and blackouts. A blackout kills all processes at once.
+    """The record of the data that disks lost in one simulation, and of its blackouts.
+
+    A *blackout* kills all processes at once.
 
     Attributes:
         all_have_journals: Whether every node has a journal.
         losses: Every loss of data from a disk.
         clean_blackout_victims: The processes that were killed in a blackout while no other fault was active.
         blackouts_us: The times of all blackouts.
-        last_takeover_us: The time of the last takeover of a shard.
-        late_periods: For each address, the start and end of each period in which its journal lacked accepted jobs.
+        last_takeover_us: The last time that a backup took over the shard of a dead node.
+        late_periods: For each node address, the periods in which the node had accepted jobs that were not yet written
+            to its journal. Each period is a pair of start and end time.
     """
 
     all_have_journals: bool = False

@@ -1,13 +1,17 @@
 """Records the faults of a simulation, and decides whether a fault explains a repeated run, wrong reply or lost job.
 
-Only these faults explain such an outcome: a process was killed, stalled or declared dead, or network traffic was
-blocked. Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops explain nothing.
-There is one exception: if a node restarts while the event loops of all other nodes are blocked, it is allowed to work
-alone.
+Two kinds of fault can explain these outcomes:
 
-One fault is never enough to lose a job. The death of a node is *repaired* once that node's jobs have all their replicas
-again. If each fault is repaired before the next one, the cluster must not lose a job. For each death, this module
-therefore records how many deaths were still unrepaired, and whether any other fault was active.
+- A process was killed, stalled or declared dead.
+- Network traffic was blocked.
+
+Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops do not count as faults.
+The only exception is a node that restarts while the event loops of all other nodes are blocked. That node gets no reply
+from its peers and is allowed to work alone.
+
+A single fault must never lose a job. The death of a node is *repaired* once that node's jobs have all their replicas
+again. If each fault is repaired before the next fault, the cluster must not lose a job either. To check this rule, the
+module records for each death how many deaths were still unrepaired, and whether another fault was active.
 """
 
 from __future__ import annotations
@@ -42,10 +46,10 @@ class ObservedExit:
     Attributes:
         known_us: The last time that a peer detected the exit.
         unrepaired_count: The number of dead nodes, including this one, whose jobs were not yet replicated again.
-        established_peers_count: The number of peers that had known the process long enough to hold replicas of its
-            jobs. A node without seeds, or whose loop was blocked at startup, works alone until peers find it.
-        had_other_fault: Whether another fault was active.
-        was_alone: Whether this was the only process. Processes that were killed at the same time are counted.
+        established_peers_count: The number of peers that had been in the process's member list for long enough to hold
+            replicas of its jobs.
+        had_other_fault: Whether another fault was active at the time of the exit.
+        was_alone: Whether no other process was running just before the exit.
     """
 
     node: SimNode
@@ -133,6 +137,8 @@ class FaultHistory:
         death.unrepaired_count -= not (
             node.was_killed or node.observed.abandoned_count or node.observed.missed_deadline
         )
+        # The count can be 0 in a cluster: a node without seed endpoints, or whose event loop was blocked at startup,
+        # works alone until its peers find it.
         death.established_peers_count = sum(
             other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
             for other in others
@@ -200,7 +206,10 @@ class FaultHistory:
 
     @property
     def two_owners_at_us(self) -> int:
-        """The last time that the delayed queue had more than one owner. This is the current time if it still has."""
+        """The last time that two or more nodes acted as the owner (elected leader) of the delayed queue.
+
+        If there are still several owners, the value is the current time.
+        """
         return self._routes.now_us() if self.owners_count() > 1 else self._two_owners_at_us
 
     def owners_count(self) -> int:
@@ -208,15 +217,15 @@ class FaultHistory:
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
     def knows_primary(self, node: SimNode, job: JobId, since_us: int) -> bool:
-        """Return whether `node` has known, ever since `since_us`, each member that is a primary of the job.
+        """Return whether every primary of the job has been in the member list of `node` ever since `since_us`.
 
-        A node sends a query only to the peers that it knew when the call arrived, so it cannot find a job on any other
-        peer. The result is also False if a primary shut down with the job in its journal, and no live node had ever met
-        that primary.
+        If the result is False, `node` may be unable to find the job.
         """
         known = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
         primaries = [process for process in self.processes if process.engine.shards.find_job(job) is not None]
         live_nodes = [process for process in self.processes if not process.has_exited]
+        # A primary may have shut down with the job in its journal before any live node had it in its member list. No
+        # node can find the job then.
         if any(
             process.observed.has_left
             and all(self.met_at_us(live_node, process) == _NEVER_US for live_node in live_nodes)
@@ -224,6 +233,7 @@ class FaultHistory:
         ):
             return False
         primaries = [process for process in primaries if process in live_nodes]
+        # A node sends a query only to the peers that were in its member list when the call arrived.
         return all(
             primary is node or (primary.incarnation in known and self.met_at_us(node, primary) <= since_us)
             for primary in primaries
@@ -262,7 +272,7 @@ class FaultHistory:
         return ""
 
     def _found_no_peer(self, node: SimNode) -> bool:
-        """Return whether a starting node had to work alone, because the event loops of all other nodes were stalled."""
+        """Return whether the event loops of all other nodes were stalled while `node` tried to join the cluster."""
         others = [
             process
             for process in self.processes
@@ -280,9 +290,10 @@ class FaultHistory:
         return self.find_fault(self.processes, since_us)
 
     def explains_two_owners(self, since_us: int) -> bool:
-        """Return whether it is acceptable that two nodes own the delayed queue.
+        """Return whether there is a valid reason why two nodes both act as the owner of the delayed queue.
 
-        It is acceptable if any fault has occurred, or if two of the live nodes had not met by `since_us`.
+        Any fault is a valid reason. Another valid reason is that some live node was missing from the member list of
+        another live node until `since_us` or later.
         """
         live_nodes = [process for process in self.processes if not process.has_exited]
         met_recently = any(

@@ -35,7 +35,7 @@ from ..processes.node import SimNode
 from ..trace import TraceStep
 
 PendingCallKey = tuple[SimNode, Caller]
-"""The key of a call that has no reply yet. It consists of the node that received the call and the caller."""
+"""The key of a call that has no reply yet: a pair of the receiving node and the caller."""
 
 
 @dataclass(slots=True)
@@ -87,19 +87,18 @@ class JobHistory:
     after it has become a dead letter.
 
     Attributes:
-        parent: The broadcast of which this job is a child job.
-        number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
+        parent: The id of the broadcast that created this job, if any.
+        number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         acceptor: The first node that replied that the job was accepted.
-        pending_count: The number of enqueue calls that may have stored the job, because they were not definitely
-            refused. A `NOT_ACCEPTED` reply is not definite.
+        pending_count: The number of enqueue calls for the job that were not refused. A `NOT_ACCEPTED` reply does not
+            count as a refusal, because the job may have been stored anyway.
         cancel_requested_us: The time of the first cancel call.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
         revived_us: The time of the last successful call to revive the job.
-        revival_requested_us: The last time that a caller asked to revive the job, or that a primary revived it while
-            such a call was pending.
+        revival_requested_us: The time of the last call to revive the job. If a primary revives the job while the call
+            is pending, the value is updated to that time.
         pending_revivals: The calls to revive the job that have no reply yet.
-        revivals_us: The times at which a primary revived the job. After many restarts from journals, two primaries may
-            both have had the dead letter.
+        revivals_us: The times at which a primary revived the job.
         moved_count: The number of times that the job moved to another primary.
         replied_us: The last time that a caller received the job's result.
         recorded_us: The last time that the primary's journal stored the job's completion.
@@ -146,13 +145,14 @@ class JobHistory:
         return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
 
     def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
-        """Return whether the job started or finished repeatedly only because it was retried as a dead letter.
+        """Return whether retries of this job as a dead letter account for all its repeated starts or completions.
 
-        `timestamps_us` holds the times at which the job started, or the times at which it finished. Each retry explains
-        one of the timestamps that follow the first retry.
+        Args:
+            timestamps_us: The times at which the job started, or the times at which it finished.
         """
         if not self.revivals_us:
             return False
+        # Each retry allows one more start, or one more completion.
         return sum(at_us >= self.revivals_us[0] for at_us in timestamps_us) <= len(self.revivals_us)
 
     @property
@@ -228,6 +228,7 @@ class JobHistories:
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 history = self.jobs[entry.job]
+                # After many restarts from journals, two primaries may both have the dead letter, and both revive it.
                 history.revivals_us.append(step.at_us)
                 if history.pending_revivals:
                     history.revival_requested_us = step.at_us
@@ -310,7 +311,10 @@ class JobHistories:
     # --- runs -----------------------------------------------------------------------------------------------------
 
     def get_or_create(self, run: Run, node: SimNode) -> JobHistory | None:
-        """Return the history of a job that is starting. Return None if no enqueue call or schedule created it."""
+        """Return the history of a job that is starting, and create the history if a schedule or broadcast made the job.
+
+        Return None if the job has no known origin.
+        """
         history = self.jobs.get(run.job)
         if history is not None:
             return history
@@ -330,11 +334,7 @@ class JobHistories:
         return history
 
     def _find_broadcast(self, run: Run, node: SimNode) -> JobId | None:
-        """Return the id of the broadcast that created this job, or None if the job is not part of a broadcast.
-
-        A broadcast creates one job for each member. If such a job is retried as a dead letter, a different member might
-        run it.
-        """
+        """Return the id of the broadcast that created this job, or None if the job is not part of a broadcast."""
         task, number = run.header.task, run.number
         broadcasts = [history.job for history in reversed(self.broadcasts.get(task, []))]
         if number:
@@ -343,6 +343,8 @@ class JobHistories:
             broadcasts += self._occurrences.get(task, {})
         self._members[node.incarnation.node] = None
         members = [node.incarnation.node]
+        # A broadcast creates one job for each member. If such a job is retried as a dead letter, a different member
+        # might run it.
         if run.job in self.revived:
             members += self._members
             broadcasts += [history.job for history in self.jobs.values() if history.task == task and history.number]
@@ -392,5 +394,8 @@ def _step_ids(call: Enqueue) -> list[JobId]:
 
 
 def runs_again(report: RunReport | None) -> bool:
-    """Return whether the executor's report asks for the job to run again, because it is retried or snoozed."""
+    """Return whether the executor's report requires another run of the job.
+
+    A job runs again if it failed and has retries left, or if it postponed itself by raising `Snooze`.
+    """
     return report is not None and report.disposition in (Disposition.RETRY, Disposition.SNOOZE)

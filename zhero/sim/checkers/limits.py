@@ -1,16 +1,16 @@
-"""Checks concurrency limits, strict FIFO ordering and rate limits (P3).
+"""Checks concurrency limits, strict FIFO ordering and rate limits (guarantee P3).
 
-Concurrency is measured by the jobs that executors actually run. A concurrency limit is allowed to be exceeded in two
-cases:
+The *owner* of the delayed queue is the elected leader, which enforces these limits. The checker measures concurrency by
+counting the jobs that executors actually run. A concurrency limit is allowed to be exceeded in two cases:
 
-- A node was declared dead or was cut off. That node keeps running its jobs until it notices.
+- A live node was declared dead or was cut off. That node keeps running its jobs until it learns what has happened.
 - The network is partitioned. Each group of nodes then applies the limit separately.
 
-The death of a node is not such a case. The dead node's jobs have stopped, and the next owner of the delayed queue knows
-which jobs the other nodes run.
+A crash does not allow a limit to be exceeded. The crashed node's jobs have stopped, and a new owner finds out which
+jobs the other nodes are running.
 
-Rate limits are checked when the owner of the delayed queue assigns a job to a worker. The time of the actual start is
-too imprecise, because the job must first be sent to its worker and might wait there.
+Rate limits are checked when the owner assigns a job to a worker. The time of the actual start is too imprecise, because
+the job must first be sent to its worker and might wait there.
 """
 
 from __future__ import annotations
@@ -37,13 +37,15 @@ _SLACK = 1.1
 
 @dataclass(slots=True)
 class _LimitUsage:
-    """The current usage of one concurrency or rate limit. A per-argument limit has one instance per argument value.
+    """The current usage of one concurrency limit or rate limit.
+
+    If a limit applies separately to each value of a task argument, each value has its own `_LimitUsage`.
 
     Attributes:
         runs: The start time of each running job.
-        awaiting_retry: The time at which the last attempt ended, for each job that waits for a retry.
-        assigned: The time and the job of each recent assignment.
-        started: The jobs that have started since their last assignment.
+        awaiting_retry: For each job that waits for a retry, the time at which its last attempt ended.
+        assigned: The jobs that were recently assigned to a worker, each with the time of the assignment.
+        started: The jobs that have started since they were last assigned to a worker.
     """
 
     limit: LimitSpec
@@ -54,11 +56,9 @@ class _LimitUsage:
 
 
 def _holds_permit(job: JobId, node: SimNode) -> bool:
-    """Return whether a job that runs on this node counts against the concurrency limits of its task.
-
-    The job does not count if the node has exited. The job also does not count if the node has left the cluster but
-    cannot interrupt the job's thread.
-    """
+    """Return whether a job that was started on this node still counts against the concurrency limits of its task."""
+    # The job no longer counts if the node has exited, or if the node has left the cluster but cannot interrupt the
+    # job's thread.
     return not (node.has_exited or (node.observed.has_left and node.executor.cannot_interrupt(job)))
 
 
@@ -137,7 +137,7 @@ class LimitChecker:
                 usage.awaiting_retry[run.job] = at_us
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Check the jobs that the owner of the delayed queue assigned in this step against their rate limits.
+        """Check that the jobs that were assigned to workers in this simulation step do not exceed a rate limit.
 
         Raises:
             InvariantViolation: The assignments exceed a rate limit.
@@ -181,11 +181,9 @@ class LimitChecker:
                     )
 
     def _are_starts_known(self, since_us: int) -> bool:
-        """Return whether the owner of the delayed queue can know about every job that started since `since_us`.
-
-        The owner cannot know if there was a second owner, or if a disk lost data. For example, in seed 92530013 a power
-        cut destroyed the latest writes of the only journal.
-        """
+        """Return whether the node that enforces rate limits must have recorded every job start since `since_us`."""
+        # Records can be missing if the delayed queue had a second owner, or if a disk lost data. For example, in seed
+        # 92530013 a power cut destroyed the latest writes of the only journal.
         return self._fault_history.two_owners_at_us < since_us and not self._fault_history.disk_history.lost_since(
             since_us
         )

@@ -122,13 +122,11 @@ class LossChecker:
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
-        """Return whether the job is still a dead letter because a fault has undone a request to retry the job.
-
-        This can happen if the node that handled the request was no longer the primary. It can also happen if the
-        primary died before it replicated the retry.
-        """
+        """Return whether the job is a dead letter, and a fault may have undone a successful call to retry it."""
         log = primary.engine.shards.find_job(history.job)
         dead = log is not None and log.shard.state(history.job) is JobState.DEAD
+        # The retry is undone if the node that handled the request was no longer the primary, or if the primary died
+        # before it replicated the retry.
         return dead and self._may_forget_revival(history)
 
     def _may_forget_revival(self, history: JobHistory) -> bool:
@@ -136,15 +134,12 @@ class LossChecker:
         return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
-        """Return whether a live node is able to run the job, or to do other work that the job depends on.
-
-        A broadcast creates one job for each member. Only that member can run the job, even if the job is retried as a
-        dead letter. The broadcast itself depends on all these jobs.
-        """
+        """Return whether the live nodes are able to run the job, or the other jobs that this job is waiting for."""
         log = primary.engine.shards.find_job(job)
         info = None if log is None else log.shard.info(job)
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False
+        # A broadcast creates one child job for each member, and waits for all these jobs.
         if info.state is JobState.BROADCAST:
             children = log.shard.broadcasts[job].pending
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
@@ -153,6 +148,7 @@ class LossChecker:
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:
             return bool(able_nodes)
+        # Only the chosen member can run a child job, even if the job is retried as a dead letter.
         targets = [node for node in live_nodes if node.incarnation == info.node]
         return not targets or targets[0] in able_nodes
 
@@ -160,8 +156,8 @@ class LossChecker:
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
     """Return whether the job is a workflow step that is not expected to run now.
 
-    That is true if the step is waiting or has completed, and one of two conditions holds: the workflow has failed, or
-    another step of the workflow is active.
+    Such a step has already completed, or is waiting for other steps. In addition, either its workflow has failed, or
+    some other step of the workflow is neither waiting nor completed.
     """
     record = shard.peek_record(job)
     if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):

@@ -1,18 +1,19 @@
-"""Checks the membership protocol by comparing what each node believes with what actually happened.
+"""Checks the membership protocol by comparing each node's member list with what actually happened.
 
-These invariants are checked after every step:
+These invariants are checked after every simulation step:
 
-- A node that learns that it is suspected announces that it is alive.
-- A node does not declare a peer dead while it receives the peer's heartbeats. It never declares a live process dead
-  because of a refused connection or a newer process with the same id.
-- A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the route to it.
-- A node's gossip about an incarnation never regresses: the counter does not decrease, and "dead" and "left" are final.
+- A node that learns that it is suspected to be dead announces that it is alive.
+- A node does not declare a peer dead while it receives the peer's heartbeats.
+- A node never declares a live process dead because of a refused connection, or because of a newer process with the same
+  node id.
+- A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the network path to it.
+- In a node's gossip about one incarnation, `refute_count` never decreases, and the states "dead" and "left" are final.
 - A sequence number always carries the same message, and a request to another member gets one reply.
-- While the owner of the delayed queue is a member, a node does not switch back to an owner of an earlier term, unless
-  that earlier owner announces a takeover.
+- A node does not replace the owner (elected leader) of the delayed queue by an owner from an earlier election term.
+  This rule no longer applies once the newer owner is not a member, or a takeover has been announced.
 
-`find_disagreement` and `MembershipChecker.find_unused_capacity` detect states that must disappear once all faults are
-healed.
+`find_disagreement` and `MembershipChecker.find_unused_capacity` detect states that must disappear once all faults have
+ended.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ from ..trace import InvariantViolation, TraceStep, format_value
 _HEALTH_MAX = 8
 """The maximum factor by which a node lengthens its failure detection timeouts while the node itself is unhealthy."""
 _BROKEN_CONNECTIONS_MIN_COUNT = 2
-"""How many times the connection between two nodes must break before the checker accepts missing heartbeats."""
+"""How many times the connection between two nodes must break before missing heartbeats count as explained."""
 _CHECK_EVERY = 200
 _ProcessKey = tuple[NodeId, int]
 _DEPARTED = (MemberState.DEAD, MemberState.LEFT)
@@ -67,11 +68,11 @@ class _MemberObservations:
     Attributes:
         known: The incarnations to which the process has a connection.
         heartbeat_at_us: The arrival time of the last heartbeat from each incarnation.
-        sent_gossip: The last membership update that was sent, by recipient and by the member that it describes.
-        incarnations: The latest incarnation that was reported as live, by recipient and node id.
-        owner: The owner of the delayed queue and its term, as this process believes.
+        sent_gossip: The last membership update that the process sent, keyed by (recipient, described member).
+        incarnations: The latest incarnation that the process reported as live, keyed by (recipient, node id).
+        owner: The node that this process considers the owner of the delayed queue, and that node's election term.
         incarnation: The process's own incarnation.
-        count: The highest counter that the process has sent to refute suspicions about its own incarnation.
+        count: The highest `refute_count` that the process has sent about itself, to show that it is alive.
     """
 
     known: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
@@ -183,7 +184,8 @@ class MembershipChecker:
         ]
         if max(own_counts, default=-1) <= suspected[0].refute_count:
             raise InvariantViolation(
-                f"{node.address} did not refute a suspicion about itself", format_value(node.incarnation)
+                f"{node.address} was suspected to be dead, but did not announce that it is alive",
+                format_value(node.incarnation),
             )
 
     # --- beliefs ------------------------------------------------------------------------------------------------------
@@ -399,10 +401,9 @@ class MembershipChecker:
                 self._on_answered(frame.sender, to, message)
 
     def _on_answered(self, sender: Incarnation, to: Incarnation, message: PeerResponse) -> None:
-        """Check that a reply belongs to a request that is still unanswered.
-
-        The sender or the receiver may have rejoined the cluster since the request was sent.
-        """
+        """Check that a reply belongs to a request that is still unanswered."""
+        # Look up the request by process, because either node may have rejoined as a new incarnation since the request
+        # was sent.
         pending = self._pending_requests.get((_process_key(to), _process_key(sender)), {})
         if message.ref not in pending:
             raise InvariantViolation(
@@ -412,10 +413,11 @@ class MembershipChecker:
 
 
 def _process_key(incarnation: Incarnation) -> _ProcessKey:
-    """Return a key that identifies a process, and that does not change when the process rejoins the cluster.
+    """Return a key that identifies one operating system process.
 
-    A restarted process gets a new key, because it uses the same request numbers again.
+    The key stays the same when the process rejoins the cluster, and changes when the node is restarted.
     """
+    # A restarted node numbers its requests from the start again, so its requests need a different key.
     return incarnation.node, incarnation.boot
 
 
@@ -445,16 +447,19 @@ def find_disagreement(nodes: Iterable[SimNode]) -> str:
         if not node.engine.has_joined:
             return f"{node.address} has not joined the cluster"
         if node.observed.is_unconfirmed:
-            return f"{node.address} has not confirmed that it is still a member"
+            return f"{node.address} is waiting for its peers to confirm that it is still a member"
         believed = {status.member.incarnation: status for status in node.engine.members(node.clock.now_ms())}
         for incarnation, address in truth.items():
             if incarnation not in believed:
-                return f"{node.address} does not know the member {address} {format_value(incarnation)}"
+                return f"the member list of {node.address} lacks {address} {format_value(incarnation)}"
         for incarnation, status in believed.items():
             if status.owner is not (incarnation == owners[0].incarnation):
                 return f"{node.address} is wrong about whether {status.member.name} owns the delayed queue"
             if incarnation not in truth:
-                return f"{node.address} still lists {status.member.name} {format_value(incarnation)}, which has exited"
+                return (
+                    f"{node.address} still lists {status.member.name} {format_value(incarnation)} as a member, "
+                    "although that process has exited"
+                )
             if status.state is not MemberState.ALIVE:
                 return (
                     f"{node.address} believes that {truth[incarnation]} {format_value(incarnation)} is "

@@ -1,16 +1,21 @@
-"""Checks the occurrences (scheduled runs) of periodic tasks across a cluster (P4).
+"""Checks the scheduled runs of periodic tasks across a cluster (guarantee P4).
 
-For a task that runs on one member per occurrence, the occurrence numbers increase without gaps. An occurrence starts
-only after the previous one has ended and the period has passed. Three things justify an exception: an operator action
-(stop, start, cancel or a changed definition), a fault, and a second owner of the delayed queue, which exists while two
-nodes have not met.
+An *occurrence* is one scheduled run of a periodic task. Occurrences have sequence numbers.
 
-A cron task has one occurrence per cron time, numbered by that time. Its occurrences do not start early and do not
-overlap. Cron times that pass during the previous occurrence are skipped. If several cron times pass while no node can
-run the task, only the latest one runs. A healthy cluster misses no cron time, and after a death the cluster may miss
-cron times only during failover.
+If a task runs on one member at a fixed interval, its sequence numbers must increase without gaps. An occurrence must
+start only after the previous occurrence has ended and the interval has passed. These rules may be broken in three
+cases:
 
-After all faults are healed, every schedule must start an occurrence within one period plus one run time and a margin.
+- An operator stopped, started, cancelled or changed the task.
+- A fault occurred.
+- Two nodes had not yet found each other, so that both acted as the owner (elected leader) of the delayed queue.
+
+A cron task has one occurrence for each time that matches its cron expression, and that time is the sequence number. Its
+occurrences must not start early or overlap. A time that passes while the previous occurrence is running is skipped. If
+several times pass while no node can run the task, the task runs only for the latest time. A healthy cluster skips no
+other times, and after a node's death the cluster may skip times only during failover.
+
+After all faults have ended, every schedule must start an occurrence within one interval plus one run time and a margin.
 """
 
 from __future__ import annotations
@@ -36,11 +41,11 @@ _SLACK_US = 5_000_000
 """How late a periodic job is allowed to start in a healthy cluster that has no other work."""
 _ROUNDING_US = 2_000
 _REPORT_MAX_MS = 1_500
-"""The maximum time until the primary learns that a periodic job has finished."""
+"""The maximum time from the end of a periodic job until the job's primary receives the report."""
 _START_DELAY_MAX_US = 1_500_000
-"""How long after its due time a periodic job must have started, if the cluster is healthy."""
+"""The maximum delay between the due time of a periodic job and its start, in a healthy cluster."""
 _FAILOVER_MAX_MS = 12_000
-"""How long schedules are allowed to stop after the owner of the delayed queue (the elected leader) has died."""
+"""How long periodic tasks are allowed to pause after the elected leader, which holds their schedules, has died."""
 _DUE_ERROR_MAX_US = 500_000
 """How much the due time of a schedule can shift when another node takes over the schedule.
 
@@ -50,17 +55,16 @@ The new node converts the due time to its own clock, and the network delay of he
 
 @dataclass(slots=True)
 class _OccurrenceSeries:
-    """The latest occurrence of one periodic task.
+    """What the checker remembers about the latest scheduled run of one periodic task.
 
     Attributes:
-        number: The number of the latest occurrence.
-        history: The history of the latest occurrence.
-        started_us: The start time of its first run.
-        last_run_us: The last time that any occurrence started a run. This may be an older occurrence, because a
-            schedule that loses its last number in a power cut resumes from an earlier number.
+        number: The sequence number of the latest scheduled run.
+        history: The history of that run's job.
+        started_us: The time at which that job first started.
+        last_run_us: The last time that any job of the task started.
         touched_us: The last time that an operator changed the schedule.
-        creator: The address of the process that created the latest occurrence, or "" if it has since restarted.
-        merged_number: The occurrence number of another schedule for the task that the creator has imported.
+        creator: The address of the process that created the latest job, or "" if that process has since restarted.
+        merged_number: If `creator` merged a second schedule of the task into its own, that schedule's sequence number.
     """
 
     number: int = 0
@@ -113,30 +117,26 @@ class OccurrenceChecker:
                     self._touch([history.task], step.at_us)
 
     def _record_merges(self, step: TraceStep) -> None:
-        """Record when the owner of the delayed queue imports a second schedule for a task that already has one.
-
-        The merged schedule continues from the higher of the two sequence numbers. For example, in seed 91270174 a
-        second schedule arrived from a replica 15 s after a restart.
-        """
+        """Record when a node merges a second schedule of a periodic task into the schedule that it already has."""
         for series in self._series.values() if step.method == "recovered" else ():
             if series.creator == step.node:
                 series.creator = ""
         for _, entry in step.entries:
             if isinstance(entry, ScheduleAdvanced) and entry.header.task in self._series:
                 self._series[entry.header.task].creator = step.node
+            # The merged schedule continues from the higher of the two sequence numbers. For example, in seed 91270174 a
+            # second schedule arrived from a replica 15 s after a restart.
             for schedule in entry.chunk.schedules if isinstance(entry, Imported) else ():
                 if schedule.task in self._series and self._series[schedule.task].creator == step.node:
                     self._series[schedule.task].merged_number = schedule.number
 
     def _changed_tasks(self, step: TraceStep) -> Iterable[str]:
-        """Return the names of the tasks that may have changed when a node received new task definitions.
-
-        If a node restarts from its journal with the same definitions as before, no task has changed.
-        """
+        """Return the names of the periodic tasks that may have changed when a node received new task definitions."""
         before, now = self._defined.get(step.node, {}), {spec.name: spec for spec in step.argument}
         self._defined[step.node] = now
         if not self._fault_history.disk_history.all_have_journals or not before:
             return self._series
+        # If a node restarts from its journal with the same definitions as before, no task has changed.
         return [task for task in self._series if before.get(task) != now.get(task)]
 
     def _touch(self, tasks: Iterable[str], at_us: int) -> None:
@@ -144,14 +144,17 @@ class OccurrenceChecker:
             self._series[task].touched_us = max(self._series[task].touched_us, at_us)
 
     def on_run_start(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> None:
-        """Check that a periodic job has the right start time and sequence number, given the task's previous job.
+        """Check that a starting job of a periodic task has the right start time and sequence number.
 
         Raises:
-            InvariantViolation: The job is early, overlaps, repeats or follows a gap, and no fault explains this.
+            InvariantViolation: The job starts early, overlaps the task's previous job, or repeats or skips a sequence
+                number, and no fault explains this.
         """
         series = self._series.get(history.task)
         if series is None or not history.number or history.parent != NO_JOB:
             return
+        # This job may be older than the latest one: a schedule that loses its last number in a power cut resumes from
+        # an earlier number.
         series.last_run_us = at_us
         if len(history.runs) > 1:
             # the schedule resumed from an earlier number and has reached this one again
@@ -176,11 +179,9 @@ class OccurrenceChecker:
         series.number, series.history, series.started_us = history.number, history, at_us
 
     def _may_be_forgotten(self) -> bool:
-        """Return whether a schedule without backups may have been lost when the owner of the delayed queue exited.
-
-        In that case the next owner derives new sequence numbers for periodic jobs from its own clock. Meanwhile, slow
-        workers can still start jobs that have the old numbers.
-        """
+        """Return whether schedules may have been lost, because they have no backups and a node has exited abruptly."""
+        # If a schedule is lost, the next owner of the delayed queue derives new sequence numbers from its own clock.
+        # Meanwhile, slow workers can still start jobs that have the old numbers.
         return not self._backups and any(
             process.has_exited and (process.was_killed or process.observed.missed_deadline)
             for process in self._fault_history.processes
@@ -197,10 +198,10 @@ class OccurrenceChecker:
                         self._due_times[task] = (schedule.number, node.clock.true_us(schedule.due_at_ms))
 
     def check_due_times(self, node: SimNode) -> None:
-        """Check that no schedule is due later than it was before all nodes were killed and restarted.
+        """Check that killing and restarting all nodes has not postponed the next run of any periodic task.
 
         Raises:
-            InvariantViolation: An occurrence was postponed.
+            InvariantViolation: The next run of a periodic task is due later than before the restart.
         """
         if not self._due_times or node.started_at_us < self._blackout_at_us:
             return
@@ -295,7 +296,7 @@ class OccurrenceChecker:
     # --- liveness -----------------------------------------------------------------------------------------------------
 
     def max_wait_us(self) -> int:
-        """Return the longest time that an idle cluster is allowed to take to start the next job of every schedule."""
+        """Return the time within which every periodic task must start at least one job, if the cluster is idle."""
         durations_us = [
             1000
             * (_max_interval_ms(sim_task.spec) + (sim_task.retries + 1) * (sim_task.run_ms[1] + sim_task.backoff_ms[1]))

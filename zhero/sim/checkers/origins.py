@@ -1,8 +1,9 @@
-"""Checks that a shard never takes an unfinished job for finished (P1).
+"""Checks that a shard never wrongly treats an unfinished job as finished (guarantee P1).
 
-A shard concludes that a job has finished if it knows the log entry that enqueued the job, but no longer has the job
-(see `core/jobs/lineage.py`). A merge then drops every other copy. This check has no exemptions, so it finds a wrong
-conclusion even if a fault would exempt the loss.
+A shard treats a job as finished if the shard has applied the log entry that enqueued the job, but no longer contains
+the job (see `core/jobs/lineage.py`). When another copy of the job is later merged into the shard, the shard drops that
+copy. A mistake here therefore loses the job. The checker reports every such mistake, even if a fault would excuse the
+loss of the job.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from ..trace import InvariantViolation, TraceStep
 
 
 class OriginChecker:
-    """A checker that compares the logs that each shard claims to know with the jobs that have really finished."""
+    """A checker that verifies that every job that a shard treats as finished has really finished."""
 
     def __init__(self) -> None:
         self._unfinished: dict[JobId, list[int]] = {}  # A repeated enqueue call can give a job several origins.
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
-        """Record the entries of one step, and check the node's shards if the step merged or recovered one.
+        """Record which jobs a simulation step enqueued or finished. If it merged or recovered a shard, check the node.
 
         Raises:
-            InvariantViolation: A shard knows the origin of an unfinished job that it does not have.
+            InvariantViolation: One of the node's shards treats an unfinished job as finished.
         """
         must_check = False
         shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.shards}
@@ -42,4 +43,6 @@ class OriginChecker:
         for name, shard in shards.items() if must_check else ():
             for job, job_origins in self._unfinished.items():
                 if job not in shard and any(covers(shard.lineage.known, origin) for origin in job_origins):
-                    raise InvariantViolation(f"P1: shard {name} of {node.address} takes a live job for finished", job)
+                    raise InvariantViolation(
+                        f"P1: shard {name} of {node.address} treats an unfinished job as finished", job
+                    )

@@ -27,7 +27,7 @@ from .runs import fault_window_us
 
 
 class PreconditionChecker:
-    """A checker that verifies that a primary does not accept a job, start it or treat it as lost too early."""
+    """A checker that verifies that a primary waits until it is safe to accept a job, start it or declare it lost."""
 
     def __init__(self, histories: JobHistories, fault_history: FaultHistory, scenario: Scenario) -> None:
         self._histories = histories
@@ -59,7 +59,7 @@ class PreconditionChecker:
         """Check that a primary does not treat a running job as lost merely because the job's worker has rejoined.
 
         Raises:
-            InvariantViolation: The worker continues as a new incarnation, and this primary never declared it dead.
+            InvariantViolation: The primary treated the job as lost, although it never declared the job's worker dead.
         """
         killed = [job for _, entry in step.entries if isinstance(entry, Orphaned) for job in entry.killed]
         if not killed or any(isinstance(entry, Imported) for _, entry in step.entries):

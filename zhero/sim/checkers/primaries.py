@@ -3,11 +3,11 @@
 Each step toward such a state looks correct on its own node, and the consequences may appear minutes later or never.
 This checker therefore inspects all nodes together, four times per second, and looks for:
 
-- A *wait cycle*: restarted primaries each wait for the next one before they resume.
-- A *duplicate primary*: a job is live in two active shards whose primaries know each other.
+- A *wait cycle*: several restarted primaries wait for each other in a cycle, so that none of them resumes its work.
+- A *duplicate primary*: two nodes are both primary for one job, although each has the other in its member list.
 
-Either state may exist briefly while messages are in flight. It is a violation if it lasts for `TOLERATED_US` while no
-route is cut.
+Either state may exist briefly while messages are in flight. The checker fails if the state lasts for `TOLERATED_US`
+while no network traffic is blocked.
 """
 
 from __future__ import annotations

@@ -29,15 +29,16 @@ _SLACK_US = 400_000
 
 
 def draw_majority_mode(seed: int, options: SimOptions, scenario: Scenario) -> tuple[SimOptions, Scenario]:
-    """Return the options and the scenario to use. For some seeds, they are changed to `partition="majority"`.
+    """Decide at random, from `seed`, whether the simulation uses `partition="majority"`.
 
-    In majority mode every exited process is restarted, because the cluster might otherwise never have a majority again.
+    Return the options and the scenario, adjusted for that mode if it was chosen.
     """
     rng = Random(f"partition {seed}")
     if seed < MAJORITY_FIRST_SEED or scenario.nodes < 3 or scenario.idle or rng.random() >= _MAJORITY_PROBABILITY:
         return options, scenario
     quorum = rng.choice((0, scenario.nodes // 2 + 1))
     limits = replace(options.limits, majority=True, quorum=quorum)
+    # Restart every process that exits, because the cluster might otherwise never have a majority again.
     return replace(options, limits=limits), replace(scenario, restart_probability=1.0)
 
 

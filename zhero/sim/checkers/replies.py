@@ -1,10 +1,11 @@
-"""Checks that the replies that callers receive are true (P7).
+"""Checks that the replies that callers receive are true (guarantee P7).
 
-- A reported success or failure matches the report of a real run. This also holds for each child job of a broadcast.
-- A job is reported as cancelled only if a caller requested that.
-- No node reports an accepted, unfinished job as unknown, unless a fault occurred recently, the reply names members that
-  did not answer, or the node has not met the job's primary.
-- A reply to a cluster-wide query names every listed member that had already exited when the query was made.
+- A reported success or failure matches the executor's report of a real run. The same rule applies to each member's
+  result in a broadcast.
+- A job is reported as cancelled only if a caller asked to cancel it.
+- A node does not report an accepted, unfinished job as unknown. There are three exceptions: a fault occurred recently,
+  the reply says that some members did not answer, or the job's primary is not in the node's member list.
+- If a member had already exited when a cluster-wide query was made, the reply says that this member did not answer.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class ReplyChecker:
             raise InvariantViolation(f"P7: {node.address} reported an accepted, unfinished job as unknown", job)
 
     def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
-        """Find a call from a node's own process that has no reply, although it should have one by now.
+        """Find a call that should have a reply by now but has none. Calls from network clients are not considered.
 
         A call that waits for an unfinished job needs no reply yet.
 
@@ -213,17 +214,15 @@ class ReplyChecker:
             )
 
     def _is_poison(self, history: JobHistory) -> bool:
-        """Return whether so many processes died during this job that the cluster is allowed to stop retrying it.
-
-        After a restart from a journal, a node cannot know whether an assigned job had started. With journals, every
-        process that has exited therefore counts, even if it died before the job started.
-        """
+        """Return whether so many processes died while running this job that the cluster may stop retrying the job."""
         since_us = history.enqueues[0].at_us if history.enqueues else history.runs[0].at_us if history.runs else 0
         exited = [
             process
             for process in self._fault_history.processes
             if process.has_exited and process.exited_at_us >= since_us
         ]
+        # After a restart from a journal, a node cannot know whether an assigned job had started. With journals, count
+        # every process that has exited, even if it died before the job started.
         if any(process.disk is not None for process in exited):
             return len(exited) >= _POISON_COUNT
         return (

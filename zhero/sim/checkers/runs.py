@@ -1,16 +1,17 @@
-"""Checks each job when it starts: that it is allowed to run, is not early, and is not repeated (P2, P3).
+"""Checks that each starting job is allowed to run, is not early, and is not a duplicate (guarantees P2 and P3).
 
 - A job never runs if it was not enqueued, was refused, or was confirmed as cancelled.
-- A job runs with the task and arguments that were enqueued, and not before its due time. The primary measures a delay
-  on its own clock, so the delay may be short by the clock drift, and by more if the job moves to another primary.
-- A job starts once, and again only if it is retried, snoozed or retried as a dead letter. Any other start must be
-  explained by a fault: the job's worker or one of its primaries was recently killed, stalled, cut off or declared dead.
-  Without such a fault, the fencing token (epoch, attempt) also increases with each run.
+- A job runs with the task and arguments that were enqueued.
+- A job does not run before its due time. A small error is allowed, because the clocks of the nodes drift.
+- A job starts again only if it is retried, if it postponed itself by raising `Snooze`, or after a fault. The fault must
+  be recent and must have affected the job's worker or one of its primaries.
+- Without such a fault, the fencing token (epoch, attempt) increases with each run of a job.
 - An at-most-once job may run again in only three cases: a disk lost data, a primary restarted from its journal without
   reaching its peers, or an operator retried the job while it was unknown whether the job had run.
-- A caller-chosen id, or the id of an at-most-once job, may be reused once it has expired or been evicted.
+- The cluster remembers caller-chosen ids and the ids of at-most-once jobs for a limited time. After the cluster has
+  forgotten an id, a job with that id may run again.
 - A job finishes once. The faults that explain a second start also explain a second completion.
-- A retry is caused by the report of the current attempt, never by an older report.
+- Only the executor's report of the current attempt can cause a retry. Reports of older attempts are ignored.
 """
 
 from __future__ import annotations
@@ -115,23 +116,19 @@ class RunChecker:
         )
 
     def _last_worker_is_healthy(self, history: JobHistory) -> bool:
-        """Return whether the node that last ran the job is alive, and no fault can explain a second run.
-
-        Other nodes are allowed to have died, if they died one at a time.
-        """
+        """Return whether the node that last ran the job is alive, and no fault can explain a second run of the job."""
         last = history.runs[-1]
         since_us = min(history.accepted_us or last.at_us, last.at_us) - self._fault_window_us
+        # The deaths of other nodes explain nothing if all replicas were restored after each death.
         return not last.node.observed.has_left and self._fault_history.only_repaired_deaths(last.node, since_us)
 
     def _is_recorded(self, history: JobHistory) -> bool:
-        """Return whether a journal has recorded that the job finished, and that record cannot have been lost since.
-
-        The record is safe only if the later faults did nothing but kill all nodes of a healthy cluster at once.
-        """
+        """Return whether a journal has recorded that the job finished, and no fault can have erased that record."""
         last, fault_history = history.runs[-1], self._fault_history
         if not last.ended_us or runs_again(last.report):
             return False
         for at_us, was_replied in ((history.replied_us, True), (history.recorded_us, False)):
+            # Only one kind of fault cannot erase the record: killing all nodes of a healthy cluster at once.
             if at_us < last.ended_us or not fault_history.only_clean_blackouts(at_us - self._fault_window_us):
                 continue
             # If a caller received the result, the backups have it too. Otherwise a node that took over may not.
@@ -191,10 +188,11 @@ class RunChecker:
             raise InvariantViolation(message, event.job)
 
     def find_exemption(self, history: JobHistory, others: list[SimNode], min_us: int = 1 << 60) -> str:
-        """Describe a fault on any node that handled the job. Return an empty string if there was no such fault.
+        """Describe a recent fault on a node that handled the job. Return an empty string if there was no such fault.
 
-        Only recent faults count: those since shortly before the job's last run, or since shortly before `min_us` if
-        that is earlier.
+        Args:
+            others: Additional nodes whose faults count.
+            min_us: A time from which to search for faults, if it is earlier than the job's last run.
         """
         involved = dict.fromkeys([*others, *history.enqueue_nodes])
         since_us = history.accepted_us
@@ -266,10 +264,7 @@ class RunChecker:
     # --- permission to start ------------------------------------------------------------------------------------------
 
     def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
-        """Describe the rule that this job breaks by starting now. Return "" if it breaks no rule.
-
-        The caller then checks whether a fault explains the start.
-        """
+        """Describe the rule that this job breaks by starting now. Return "" if it breaks no rule."""
         early_us = self._early_us(history, at_us)
         if early_us > 0:
             raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
@@ -296,10 +291,9 @@ class RunChecker:
         return ""
 
     def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
-        """Return whether the schedule that created this job may have been lost since `at_us`.
-
-        A new schedule derives the sequence numbers of its jobs from the clock, so it might use a number again.
-        """
+        """Return whether the schedule that created this periodic job may have been lost since `at_us`."""
+        # If a schedule is lost, its replacement derives sequence numbers from the clock. It might therefore use a
+        # number again, and create a second job with the same id.
         if self._fault_history.disk_history.all_have_journals:
             return False
         if any(
@@ -312,11 +306,9 @@ class RunChecker:
         return True
 
     def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
-        """Return whether the cluster may have forgotten that a job with this id has finished.
-
-        The cluster remembers the ids of finished jobs for deduplication, until the ids expire or are evicted. If an old
-        primary returns to the cluster after that, it can run the job again.
-        """
+        """Return whether the cluster may no longer remember that a job with this id has finished."""
+        # The cluster remembers the ids of finished jobs for deduplication, until the ids expire or are evicted. If an
+        # old primary returns to the cluster after that, it can run the job again.
         once = any(run_record.run.header.once for run_record in history.runs)
         if not ended_us or not (once or any(item.call.keyed for item in history.enqueues)):
             return False

@@ -14,7 +14,7 @@ from ...core.schema.values import TaskSpec
 SKEW_MAX_MS = 30
 """The maximum error of a simulated node's wall clock."""
 WALL_CLOCK_STEP_MS = 3
-"""The engine is notified when the wall clock has shifted by at least this much relative to the engine's clock."""
+"""The smallest change in the offset between the wall clock and the engine's clock that is reported to the engine."""
 
 
 def period_ms(spec: TaskSpec) -> int:

@@ -1,8 +1,8 @@
 """The clocks of simulated processes. Each clock has an offset and runs slightly fast or slow.
 
-*Simulation time* (also called true time) is the number of microseconds since the simulation started. Engines cannot
-read it. Code that compares timestamps or durations from two different nodes therefore fails here, as it would in
-production.
+*Simulation time* (also called true time) is the number of microseconds since the simulation started. An engine cannot
+read this time; it sees only the clock of its own node. The clocks disagree, as they do in production. This exposes bugs
+in code that compares timestamps or durations from two different nodes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SimClock:
         return self._to_node_clock_us(self._now_us())
 
     def now_ms(self) -> int:
-        """Return the time to pass to the engine, in milliseconds since the epoch."""
+        """Return the current reading of this clock, in milliseconds since the epoch."""
         return self.start_ms + self.elapsed_us() // 1000
 
     def true_us(self, at_ms: int) -> int:

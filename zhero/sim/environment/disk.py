@@ -49,16 +49,17 @@ _WRITE_US = (100, 3_000)
 _SYNC_US = (500, 12_000)
 _SLOW_US = (50_000, 1_500_000)
 _SLOWDOWNS = (1, 1, 1, 8)
-"""The factors that multiply the duration of a disk's writes. The node id selects one of them for each disk."""
+"""The factors by which simulated disks are slower than normal. Each disk gets one factor, chosen by its node id."""
 _SYNCED_EVERY = 40
 """A simulated disk syncs itself after about this many transactions, as SQLite does at a WAL checkpoint."""
 
 
 @dataclass(slots=True)
 class _SyncedSegment:
-    """The data of one shard or replica that has been synced to a simulated disk. `chunks` is sorted by key."""
+    """The data of one shard or replica that has been synced to a simulated disk."""
 
     head: StoredSegment
+    # Sorted by key.
     chunks: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
     dead: list[JobId] = field(default_factory=list[JobId])
 
@@ -156,7 +157,7 @@ class SimDisk:
     def recover(self) -> JournalContents:
         """Return the contents of the journal for a process that is starting.
 
-        If the journal is damaged, only the first call returns the data that is still readable.
+        If the journal is damaged, return the part that is still readable and then discard that part from the disk.
         """
         recovered = self.read()
         if self.is_damaged:

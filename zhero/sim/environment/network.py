@@ -28,9 +28,9 @@ from .routes import SimPipe, SimRoutes, WirePayload
 CHANNEL_MAX_COUNT = 1_000
 """The maximum number of frames queued or in flight on one channel. Further frames are dropped."""
 HEARTBEATS_MAX_COUNT = 30
-"""The maximum number of heartbeats in flight to one subscriber.
+"""The maximum number of heartbeats in flight to one subscriber. Further heartbeats are dropped.
 
-The limit is low on purpose, so that a long network outage reaches it.
+The limit is low on purpose, so that simulations of long network outages also test dropped heartbeats.
 """
 LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
@@ -92,7 +92,7 @@ class SimNetwork:
         return self._listeners.get(endpoint)
 
     def remove_process(self, process: SimProcess, *, killed: bool) -> None:
-        """Remove a process that has exited from the network.
+        """Disconnect a process from the simulated network after the process has exited.
 
         Frames that the process has already sent can still arrive. If the process was killed, some of them are lost.
         """
@@ -186,7 +186,7 @@ class SimNetwork:
         """Encode and decode a frame, and check that the result equals the original."""
         decoded = wire.decode(wire.encode(frame, self._tag), self._tag)
         if decoded != frame:
-            raise InvariantViolation(f"frame changed in a codec round trip: {frame}")
+            raise InvariantViolation(f"encoding and then decoding a frame changed its contents: {frame}")
         return decoded
 
     def corrupt(self, frame: Frame) -> bytes:
@@ -274,7 +274,7 @@ class SimChannel:
         self.send_bytes(self._network.through_codec(frame))
 
     def send_bytes(self, payload: WirePayload) -> None:
-        """Send or queue a frame or raw bytes. Unlike `send`, do not check that the data can be encoded and decoded."""
+        """Send a frame or raw bytes, or queue them if there is no connection. The payload is not validated."""
         pending_count = len(self._waiting) + (len(self._pipe.in_flight) if self._pipe is not None else 0)
         if self._closed:
             self._network.lost_count += 1

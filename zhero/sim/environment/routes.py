@@ -83,7 +83,7 @@ class SimRoutes:
         self.cuts.setdefault((source, target), self.now_us())
 
     def heal(self, source: str, target: str) -> None:
-        """Restore network traffic from `source` to `target`, and resume the connections that were waiting for that."""
+        """Restore network traffic from `source` to `target`, and resume the connections that were blocked."""
         if self.cuts.pop((source, target), None) is not None:
             self.healed_us[source, target] = self.now_us()
             stalled, self._stalled_pipes = self._stalled_pipes, []

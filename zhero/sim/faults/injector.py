@@ -106,9 +106,10 @@ class FaultInjector:
                     self._simulation.start_at(address)
 
     def on_exit(self, node: SimNode) -> None:
-        """Handle the exit of a process, by restarting the simulation's first node if necessary.
+        """Restart the simulation's first node with a new id if it exited because another process was using its id.
 
-        If the first node exited because another process was using its node id, it is restarted with a new id.
+        This method is called whenever a process exits. It acts only after all faults have ended, and only if other
+        nodes need the first node to find the cluster.
         """
         first = self._simulation.addresses[0]
         exited_by_itself = not (node.was_killed or node.observed.is_leaving or node.disk is not None)
@@ -116,7 +117,7 @@ class FaultInjector:
             self._call_later_ms(_NEW_IDENTITY_DELAY_MS, lambda: self._restart_with_new_id(first))
 
     def _first_is_seed(self) -> bool:
-        """Return whether any live node uses the simulation's first node as its seed node, to find the cluster."""
+        """Return whether any live node has the simulation's first node among its seed endpoints for joining."""
         first = self._simulation.addresses[0]
         return any(first.endpoint in address.seeds for address in self._simulation.addresses if address.live_node)
 
@@ -172,13 +173,11 @@ class FaultInjector:
         self._schedule_restart(address)
 
     def _schedule_restart(self, address: SimAddress) -> None:
-        """Decide at random whether to restart the process at this address, after a short or a long delay.
-
-        The last live process is always restarted, because the simulation would otherwise stop.
-        """
+        """Decide at random whether to restart the process at this address, and schedule the restart."""
         is_last = all(
             other_address is address or other_address.live_node is None for other_address in self._simulation.addresses
         )
+        # Always restart the last live process, because the simulation would otherwise stop.
         if self._rng.random() < self._simulation.scenario.restart_probability or is_last:
             rng = self._rng
             wait_ms = rng.choice((rng.randint(1, 100), rng.randint(100, 2_000), rng.randint(2_000, 15_000)))

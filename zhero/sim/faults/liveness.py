@@ -1,8 +1,11 @@
-"""The liveness phase at the end of a simulation, in which the cluster must recover.
+"""The last phase of a simulation, which checks that the cluster recovers from all faults.
 
-First all faults are healed. The nodes must then agree on the member list and on one owner of the delayed queue, and
-every member must reply to a cluster-wide query. Next, all accepted jobs must finish. The model verifies this for a
-single node, and the cluster checkers verify it otherwise. Finally, every schedule must keep running.
+The phase first ends all faults, and then checks these conditions in order:
+
+1. The nodes agree on the member list, and on which node is the owner (elected leader) of the delayed queue.
+2. Every member replies to a cluster-wide query.
+3. All accepted jobs finish.
+4. Every periodic task keeps running.
 """
 
 from __future__ import annotations
@@ -27,25 +30,26 @@ from .outages import OutageInjector
 
 FINISH_MAX_US = 120_000_000
 JOB_MAX_US = 20_000_000
-"""The extra time that a single node is given for each unfinished job, in addition to `FINISH_MAX_US`."""
+"""The time that each unfinished job adds to the deadline by which a single node must finish all its jobs."""
 CLUSTER_FINISH_MAX_US = 90_000_000
+# Low-priority jobs are slow to finish, because only one in 16 assignments goes to such a job. With few worker slots and
+# a slow network, each assignment takes more than a second.
 LOW_PRIORITY_JOB_MAX_US = 20_000_000
-"""The extra time that a cluster is given to finish its jobs, for each low-priority job that is unfinished.
-
-Only one in 16 assignments goes to a low-priority job. With few worker slots and a slow network, each assignment takes
-more than a second.
-"""
+"""The time that each unfinished low-priority job adds to the deadline by which a cluster must finish all its jobs."""
 LEAVE_MAX_US = 30_000_000
 """The maximum time that a node is allowed to take to exit after it is asked to shut down."""
 HANDOFF_MIN_MS = 10_000
 """The shortest shutdown timeout that gives a node enough time to hand off its jobs to other nodes."""
 WINDOWS_MAX_US = 20_000_000
-"""How long a member that has worker slots is allowed to refuse jobs while no job is waiting in the cluster.
+"""How long a member of an idle cluster may report to its peers that it has no capacity for their jobs.
 
-Periodic jobs may occupy its slots during this time.
+The delay is allowed because periodic jobs can occupy the member's worker slots for a while.
 """
 WATCHED_MAX_COUNT = 5
-"""The size of the largest cluster that gets the final check that schedules keep running. That check is slow."""
+"""The maximum number of nodes for which a simulation checks at its end that periodic tasks keep running.
+
+The check is too slow for larger clusters.
+"""
 IDLE_US = 10_000_000
 """How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
@@ -115,13 +119,13 @@ class LivenessPhase:
             self._check_cluster_finishes(simulation.cluster_checker)
 
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
-        """Return whether the cluster is allowed to start jobs.
+        """Return whether the cluster has the majority that it needs to start jobs, waiting `within_us` if necessary.
 
-        With `partition="majority"`, the cluster loses its majority if too many nodes have died and were replaced by
-        nodes with new ids. It then starts no jobs.
+        The result is always True unless the simulation uses `partition="majority"`.
         """
         simulation, limits = self._simulation, self._simulation.options.limits
         live_ids = {node.incarnation.node for node in simulation.live_nodes}
+        # The cluster loses its majority if too many nodes have died and were replaced by nodes with new ids.
         dead = {node.incarnation.node for node in cluster_checker.fault_history.processes if node.was_killed} - live_ids
         if not limits.majority or len(live_ids) >= (limits.quorum or len(dead) + 1):
             return True
@@ -144,7 +148,7 @@ class LivenessPhase:
             simulation.disk_history.record_loss(address.name, simulation.now_us)
 
     def _restart_only_node(self, address: SimAddress) -> None:
-        """Restart the only node after its shutdown, so that it runs the jobs left in its journal."""
+        """Restart the cluster's only node after its shutdown, so that it runs the jobs left in its journal."""
         simulation, node = self._simulation, address.node
         assert node is not None
         simulation.run_until(simulation.now_us + LEAVE_MAX_US, lambda: node.has_exited)
@@ -211,6 +215,7 @@ class LivenessPhase:
             self._check_windows_open()
         since_us, wait_us = simulation.now_us, cluster_checker.occurrence_checker.max_wait_us()
         watched = bool(wait_us) and len(simulation.live_nodes) <= WATCHED_MAX_COUNT and simulation.rng.random() < 0.5
+        # A backlog can delay a periodic job for any length of time.
         if watched and not any(map(_has_backlog, simulation.live_nodes)):
             simulation.run_until(since_us + wait_us)
             cluster_checker.occurrence_checker.check_all_continue(simulation.live_nodes, since_us)
@@ -238,11 +243,11 @@ class LivenessPhase:
         return 1000 * (SOLO_AFTER_MS + silence_ms + suspicion_ms + 2 * profile.retry_ms + 10_000)
 
     def _check_convergence(self) -> bool:
-        """Check that the nodes agree on membership, and that every member replies to a cluster-wide query.
+        """Check that the nodes agree on the member list, and that every member replies to a cluster-wide query.
 
         Returns:
-            False if majority mode is on and the majority is permanently lost. No node is declared dead in that state,
-            so the member lists cannot converge.
+            True if the check passed. False if the check was skipped because the cluster has permanently lost its
+            majority.
         """
         simulation = self._simulation
         started_us, reason = simulation.now_us, ""
@@ -254,6 +259,8 @@ class LivenessPhase:
 
         simulation.run_until(started_us + self.heal_bound_us(), agreed)
         if not agreed():
+            # Without a majority no node is declared dead. Dead nodes then stay in the member lists, so the lists never
+            # become correct.
             if simulation.cluster_checker is not None and not self._has_majority(
                 simulation.cluster_checker, within_us=0
             ):
@@ -333,8 +340,5 @@ def _may_start(node: SimNode) -> bool:
 
 
 def _has_backlog(node: SimNode) -> bool:
-    """Return whether the node has more ready jobs than it can run at once.
-
-    In that state, there is no limit on how long a periodic job can be delayed.
-    """
+    """Return whether the node has more ready jobs than it can run at once."""
     return sum(len(log.shard.ready) for log in node.engine.shards) > node.observed.capacity

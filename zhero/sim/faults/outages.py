@@ -1,10 +1,12 @@
 """Injects disk faults and cluster-wide outages, as the simulation's `DiskScenario` specifies.
 
 A *blackout* kills every process at the same time. A *power cut* also discards unsynced writes. The processes restart in
-random order, and occasionally one stays down until all faults are healed, or forever.
+random order. Occasionally a process stays down until all faults have ended, or forever.
 
-A disk can be slow, be full for a while, or fail permanently, in which case its node shuts itself down. A journal can
-also be damaged between two processes. All of these are drawn from a separate random generator.
+A disk can be slow, or full for a while. It can also fail permanently, in which case its node shuts itself down. A
+journal can be damaged while its node is not running.
+
+This module has its own random generator, so that disk faults do not change the simulation's other random choices.
 """
 
 from __future__ import annotations
@@ -219,13 +221,11 @@ class OutageInjector:
             self._repair_when_unused(address, address.disk)
 
     def _repair_when_unused(self, address: SimAddress, disk: SimDisk) -> None:
-        """Wait until no process uses a failed disk. Then repair the disk and restart the node.
-
-        The wait is needed because a process may exit before it notices the failure. A restarted process then writes to
-        the same disk, and those writes must not be discarded while that process runs.
-        """
+        """Wait until no process uses a failed disk. Then repair the disk and restart the node."""
         if self._healed:
             return
+        # A process may exit before it notices the failure, and a restarted process then writes to the same disk. The
+        # repair discards unsynced writes, which must not happen while that process runs.
         if address.live_node is not None:
             self._call_later_ms(100, lambda: self._repair_when_unused(address, disk))
             return

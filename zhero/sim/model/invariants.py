@@ -59,12 +59,12 @@ from .jobs import JobModel
 from .schedules import ScheduleModel
 
 _PASSIVE_METHODS = ("give_up",)
-"""The kinds of simulation step that only pass information to the engine, and do not let it do its pending work."""
+"""The kinds of engine input after which the engine may still have unprocessed work."""
 _CHECKED_COUNT = 30
 _CHECKED_IDLE_COUNT = 5
-"""The average number of jobs that the engine's consistency check is allowed to inspect in one simulation step.
+"""The average number of jobs that the engine's consistency check may inspect per simulation step.
 
-`_CHECKED_COUNT` applies to steps that add log entries, and `_CHECKED_IDLE_COUNT` to all other steps.
+This value applies to steps that add no log entries. `_CHECKED_COUNT` applies to all other steps.
 """
 _LOWER_EVERY = 16
 _SLACK_COUNT = 40
@@ -87,11 +87,7 @@ class StepChecker(Protocol):
 
 
 class EngineChecker:
-    """A checker that runs the engine's own consistency checks.
-
-    Those checks inspect every job, so they run less often when there are many jobs or when no log entries are added.
-    This misses little, because corrupted state is still corrupted a few steps later.
-    """
+    """A checker that periodically runs the engine's own consistency checks."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -100,6 +96,8 @@ class EngineChecker:
     def after_step(self, step: TraceStep) -> None:
         if step.has_more:
             return
+        # The checks inspect every job, so run them less often when there are many jobs or when no log entries are
+        # added. Few bugs are missed, because corrupted state is still corrupted a few steps later.
         self._budget_count += _CHECKED_COUNT if step.entries else _CHECKED_IDLE_COUNT
         if self._budget_count < max(_CHECKED_COUNT, self._engine.shards.jobs_count):
             return
@@ -127,11 +125,7 @@ class PhaseChecker:
 
 
 class ReplicaChecker:
-    """A checker that rebuilds each shard from its log entries and compares the result with the original.
-
-    If a shard already has contents when this node becomes its primary, the replica starts from a snapshot, as a
-    backup's does.
-    """
+    """A checker that rebuilds each shard from its log entries, as a backup does, and compares it with the original."""
 
     def __init__(self, engine: Engine, limits: Limits) -> None:
         self._engine = engine
@@ -146,6 +140,7 @@ class ReplicaChecker:
     def add_shard(self, log: ShardLog) -> None:
         """Start checking a shard. The checker builds its own replica from a snapshot of the shard's contents."""
         replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
+        # The shard may already have contents when this node becomes its primary.
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
             replica.epoch = max(replica.epoch, chunk.epoch)
             replica.import_chunk(deepcopy(chunk))
@@ -201,11 +196,9 @@ class ReplicaChecker:
 
 
 def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
-    """Return the header and the encoded data of each queued job, so that a shard can be compared with its replica.
-
-    A queued job stores only the number of its header. This function looks up the header itself, because the replica can
-    use a different number for the same header.
-    """
+    """Return the header and the encoded data of each job in `queue`, keyed by job id."""
+    # A queued job stores only the number of its header. Look up the header itself, because a shard and its replica can
+    # use different numbers for the same header.
     headers = shard.headers.from_number(0)
     return {job: (headers[int.from_bytes(packed[:4])], packed[4:]) for job, packed in queue.items()}
 
@@ -213,9 +206,9 @@ def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header
 _REPLICATED_FIELDS = attrgetter(
     *(item.name for item in fields(JobRecord) if item.name not in ("state", "started_at_ms"))
 )
-"""A function that returns the replicated fields of a job record.
+"""A function that returns the fields of a job record that must be equal on the primary and in the replica.
 
-The start time is not one of them, because it is used only for display.
+The start time is left out, because it is used only for display. The state is compared separately.
 """
 
 
@@ -239,8 +232,8 @@ class _ReadyLane:
 
     Attributes:
         bypassed_count: The number of jobs from other lanes that were assigned while this lane's first job waited.
-        levels: The largest number of priorities that have competed in this lane's queue.
-        tasks: The largest number of tasks that have competed at this lane's priority.
+        levels: The largest number of different priorities that had ready jobs in this lane's queue at one time.
+        tasks: The largest number of different tasks that had ready jobs with this lane's priority at one time.
     """
 
     queue: str
@@ -253,12 +246,11 @@ class _ReadyLane:
 
     @property
     def bound(self) -> int:
-        """The maximum number of other jobs that are allowed to be assigned before the first job of this group.
-
-        The node's own shard and the delayed queue take turns. Within each of them, the child jobs of broadcasts
-        alternate with other jobs. One assignment in 16 goes to the lower priorities in round-robin order, and the tasks
-        within a priority also rotate. The result is doubled because priorities and tasks appear and disappear.
-        """
+        """The maximum number of other jobs that may be assigned to workers while this lane's oldest job waits."""
+        # One assignment in 16 goes to the lower priorities in round-robin order, and the tasks within a priority also
+        # rotate. The factor 4 has two causes: the node's own shard and the delayed queue take turns, and within each of
+        # them the child jobs of broadcasts alternate with other jobs. The result is doubled because priorities and
+        # tasks appear and disappear.
         lower = _LOWER_EVERY * (self.levels - 1) if self.levels > 1 else 1
         return 2 * 4 * lower * self.tasks + _SLACK_COUNT
 
@@ -312,12 +304,10 @@ class FairnessChecker:
         self._check_idle(step)
 
     def _register(self, job: JobId, name: str, task: str, priority: int, is_broadcast: bool) -> None:
-        """Record the queue, task and priority of a new job.
-
-        A broadcast itself is not recorded. The jobs that it creates for the members are recorded later.
-        """
+        """Record the queue, task and priority of a new job, unless the job is a broadcast."""
         if self._key_of.pop(job, None) is not None:
             self._reused_ids.add(job)
+        # A broadcast is never assigned to a worker. Its child jobs are recorded when they are created.
         if not is_broadcast:
             self._key_of[job] = (name, task, priority)
 
@@ -358,7 +348,10 @@ class FairnessChecker:
             lane.bypassed_count += 1
             if lane.bypassed_count > lane.bound:
                 first = next(iter(lane.jobs))
-                detail = f"{lane.queue}, {lane.task}, {lane.priority}: {lane.levels} priorities, {lane.tasks} tasks"
+                detail = (
+                    f"queue={lane.queue} task={lane.task} priority={lane.priority} "
+                    f"competing_priorities={lane.levels} competing_tasks={lane.tasks}"
+                )
                 raise InvariantViolation(
                     f"a job is starving: {lane.bypassed_count} other jobs were assigned before it ({detail})", first
                 )
@@ -379,10 +372,10 @@ class FairnessChecker:
 
 
 class ShutdownChecker:
-    """A checker that verifies graceful shutdown.
+    """A checker that verifies the graceful shutdown of a single node.
 
-    A node must leave as soon as no job can make progress or its deadline passes, and must report how many jobs it
-    leaves behind.
+    The node must complete its shutdown as soon as it has no job that it can run, or when the shutdown timeout expires.
+    It must also report the correct number of unfinished jobs.
     """
 
     def __init__(self, job_model: JobModel, coverage: Counter[str]) -> None:
@@ -430,7 +423,7 @@ class ShutdownChecker:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether the node has stopped starting jobs."""
+        """Whether the node's shutdown has reached the point at which the node starts no more jobs."""
         return self._stopped_at_ms is not None
 
     def _can_progress(self, step: TraceStep) -> bool:
@@ -470,10 +463,10 @@ class QueryChecker:
                     self._check_status(answer)
 
     def _expected_listing(self, task: str | None = None) -> dict[JobId, None]:
-        """Return the ids that a listing of unfinished jobs must contain.
+        """Return the job ids that the node's list of unfinished jobs must contain.
 
-        The listing includes the next job of each periodic task. It shows the child jobs of a broadcast instead of the
-        broadcast itself.
+        The list includes the next job of each periodic task. For a broadcast that has started, the list contains one
+        job per member instead of the broadcast itself.
         """
         jobs = dict.fromkeys(
             job.job
@@ -500,8 +493,8 @@ class QueryChecker:
         if answer.total != len(expected) or len(listed) != count or not expected.keys() >= set(listed):
             missing = [job for job in expected if job not in listed]
             raise InvariantViolation(
-                f"a job list has {len(listed)} of {answer.total} jobs, expected {len(expected)}; it lacks "
-                f"{format_value(missing)}"
+                f"a job list is wrong: listed={len(listed)} total={answer.total} expected_total={len(expected)} "
+                f"missing={format_value(missing)}"
             )
         for info in answer.jobs:
             known = self._job_model.state.jobs.get(info.job)

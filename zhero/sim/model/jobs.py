@@ -1,11 +1,16 @@
-"""The single-node model of jobs, which predicts the state of every job and compares it with the engine.
+"""The model of the jobs on a single node, which predicts the state of every job and compares it with the engine.
 
-The model derives each job's expected state from calls, replies, starts and executor reports. It verifies that a job
-exists exactly from its acceptance until it finishes (P1), starts once per attempt (P2), and never starts early or
-altered (P3), and that a broadcast runs once per member (P5). `ReplyModel` checks the replies (P7).
+The model derives each job's expected state from calls, replies, job starts and executor reports. It verifies these
+guarantees:
 
-The model reads the node's clock in microseconds, while the engine sees whole milliseconds. This exposes rounding in the
-wrong direction.
+- P1: A job exists from its acceptance until it finishes, and at no other time.
+- P2: A job starts once per attempt.
+- P3: A job never starts early, or with changed arguments.
+- P5: A broadcast runs once on each member.
+- P7: Replies are correct. `ReplyModel` checks this guarantee.
+
+The model reads the node's clock in microseconds, while the engine sees whole milliseconds. The model can therefore
+detect a job that starts early because the engine has rounded a time down.
 """
 
 from __future__ import annotations
@@ -40,12 +45,12 @@ For example, a job that is ready in the model can be ready or delayed in the eng
 
 
 class JobModel:
-    """A model of all jobs on a single node (P1, P2, P3, P5 and P7).
+    """A model that predicts the state of every job on a single node, and compares the prediction with the engine.
 
     Attributes:
-        specs: The task definitions last given to the engine.
-        capacity: The executor capacity last given to the engine.
-        is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
+        specs: The task definitions that were last given to the engine.
+        capacity: The number of jobs that the executor accepts, as last reported to the engine.
+        is_unconfirmed: Whether the node has paused starting jobs until its peers confirm that it is still a member.
     """
 
     def __init__(self, engine: Engine, limits: Limits, coverage: Counter[str], answer_ms: int) -> None:
@@ -59,11 +64,9 @@ class JobModel:
         self._steps_count = 0
 
     def unfinished(self, until_ms: int) -> list[ModelJob]:
-        """Return the unfinished jobs that were accepted up to `until_ms` and that the node is able to run.
-
-        Later jobs are excluded because periodic tasks never stop creating new jobs.
-        """
+        """Return the unfinished jobs that were accepted up to `until_ms` and that the node is able to run."""
         live = self.state.live.values()
+        # Without a cutoff time the list might never be empty, because periodic tasks keep creating new jobs.
         return [job for job in live if job.accepted_ms <= until_ms and (job.task in self.specs or job.parent)]
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -156,7 +159,7 @@ class JobModel:
     def _on_cannot_stop(self, job: JobId) -> None:
         """Update the model when the executor cannot stop a running job.
 
-        Each pending call that cancels this job, or the broadcast that created it, must now return False.
+        The model then expects the reply False for each pending call to cancel this job or its parent broadcast.
         """
         self._coverage["cannot stop"] += 1
         parent = self.state.jobs[job].parent
@@ -189,7 +192,9 @@ class JobModel:
         broadcast = self.state.jobs.get(entry.job)
         if broadcast is None or broadcast.scope != "all" or broadcast.state is not JobState.READY:
             raise InvariantViolation(
-                f"P5: child jobs were created for {format_value(broadcast)}, which is not a ready broadcast", entry.job
+                f"P5: child jobs were created for {format_value(broadcast)}, "
+                "but that job is not a broadcast in the state READY",
+                entry.job,
             )
         if step.node_clock_us < broadcast.not_before_us:
             raise InvariantViolation("P3: a broadcast was sent to the members before it was due", entry.job)
@@ -200,14 +205,14 @@ class JobModel:
         able = self.capacity > 0 and not busy and self._child_id_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
             raise InvariantViolation(
-                f"P5: a broadcast was sent to the wrong members (this node is able to run the task: {able})", entry.job
+                f"P5: a broadcast was sent to the wrong members (expected this node to be included: {able})", entry.job
             )
         self._coverage["broadcast"] += able
         self._coverage["occurrence skipped by a busy member"] += busy
         self.state.fan_out(broadcast, entry.members, entry.skipped, step.now_ms)
 
     def _on_done(self, entry: Done, step: TraceStep) -> None:
-        """Check that the engine skips a broadcast's job, or marks it as lost, only if the job's task was removed."""
+        """Check that a broadcast's child job finishes as skipped or lost only if its task was removed from the node."""
         for job_id, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             if outcome.status not in (Status.SKIPPED, Status.LOST):
                 continue
@@ -224,18 +229,16 @@ class JobModel:
             self.state.finish(child, outcome, step.now_ms)
 
     def _is_busy(self, task: str) -> bool:
-        """Return whether this node has an unfinished job from an earlier run of this periodic broadcast task."""
+        """Return whether an earlier run of this task, which runs periodically on every node, is still unfinished."""
         return any(
             other.state is JobState.BROADCAST and other.task == task and other.number and other.open_children
             for other in self.state.live.values()
         )
 
     def _child_id_is_free(self, job: JobId) -> bool:
-        """Return whether the job that this broadcast would create on this node has an id that is not in use.
-
-        The id can still be in use if an older broadcast had the same id, and its job was retried as a dead letter.
-        """
+        """Return whether the broadcast `job` can create its child job on this node without an id conflict."""
         child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
+        # The id can be in use if an older broadcast had the same id, and its child job was retried as a dead letter.
         return child is None or not child.is_live
 
     def _on_start(self, run: Run, step: TraceStep) -> None:

@@ -49,19 +49,20 @@ _FLOOD_COUNT = 60
 
 
 class ReplyModel:
-    """The part of the single-node model that predicts the reply to each call (P7).
+    """The part of the single-node model that predicts the reply to each call (guarantee P7).
+
+    The attributes describe the current simulation step. `ScheduleModel` checks the last three of them.
 
     Args:
         specs: The node's task definitions, which `JobModel` keeps up to date.
         answer_ms: The time within which a cluster-wide query must be answered.
 
     Attributes:
-        unexplained_puts: The jobs that were added in this step and not yet matched to a call, with their shard names.
-        skips: The cancel calls of this step for ids that are not jobs, each with its reply. `ScheduleModel` checks this
-            list and the next two.
-        occurrence_waits: The unknown ids that callers started to await in this step. They should belong to future jobs
-            of periodic tasks.
-        occurrence_answers: The replies in this step about future jobs of periodic tasks.
+        unexplained_puts: The new jobs that are not yet matched to an enqueue call, with the names of their shards.
+        skips: The ids of nonexistent jobs that callers tried to cancel, each with the reply.
+        occurrence_waits: The ids of nonexistent jobs that callers started to wait for. These ids should belong to
+            future jobs of periodic tasks.
+        occurrence_answers: The replies to callers that were waiting for future jobs of periodic tasks.
     """
 
     def __init__(
@@ -153,7 +154,7 @@ class ReplyModel:
             self._coverage["reply names unresponsive members"] += 1
 
     def has_cluster_query(self, caller: Caller) -> bool:
-        """Return whether the caller made a cluster-wide query that is unanswered, or was answered just now."""
+        """Return whether the caller has a cluster-wide query that is pending or was answered in the current step."""
         return caller in self._query_deadlines or caller in self._answered_queries
 
     def _waits_for_job(self, caller: Caller, call: Call) -> bool:
@@ -277,12 +278,13 @@ class ReplyModel:
     def _request_stop(self, job: ModelJob, step: TraceStep) -> None:
         """Update the model when a caller cancels a broadcast, or a job that is already assigned to the executor.
 
-        The jobs of a broadcast that are not assigned yet finish immediately. For each assigned job, the engine must ask
-        the executor to stop that job.
+        Raises:
+            InvariantViolation: The engine did not ask the executor to stop an assigned job.
         """
         job.cancel_requested = True
         if job.state is JobState.BROADCAST:
             self._coverage["cancel: broadcast"] += 1
+            # Child jobs that are not assigned yet finish immediately. The executor must stop the other child jobs.
             for child in [self._state.jobs[child] for child in job.open_children]:
                 if child.state is JobState.READY:
                     self._state.finish(child, CANCELLED, step.now_ms)
@@ -383,5 +385,8 @@ def _job_of(answer: Answer) -> list[str]:
 
 
 def _may_be_full(stored: int, added: int, limit: int) -> bool:
-    """Return whether a node is allowed to refuse new jobs, because it is nearly full or they would exceed `limit`."""
+    """Return whether a node may refuse new jobs because its queue is full.
+
+    The node may refuse them if `stored + added` exceeds `limit`, or if `stored` is already close to `limit`.
+    """
     return stored + added > limit or stored >= limit * (FULL_PERCENT + 1) / 100

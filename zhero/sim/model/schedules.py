@@ -1,12 +1,14 @@
-"""The single-node model of periodic tasks (P4). An *occurrence* is one scheduled job of such a task.
+"""The model of the periodic tasks on a single node (guarantee P4).
 
-From the task definitions, the calls and the finished occurrences, the model computes whether and when each task's next
-occurrence may start. It checks every `ScheduleAdvanced` log entry against that time, and compares all schedules with
-the engine's after each step.
+An *occurrence* is one scheduled run of a periodic task. The model computes when each task's next occurrence may start,
+from the task definitions, the calls and the finished occurrences. After each simulation step it compares its schedules
+with the engine's schedules, and verifies these rules:
 
-This verifies that occurrence numbers increase, and that no schedule is lost. Fixed-delay occurrences keep their
-distance and never overlap. A stall that lasts many periods causes only one occurrence, and a stopped task has no
-occurrences.
+- The sequence numbers of a task's occurrences increase.
+- No schedule is lost.
+- An occurrence of a fixed-delay task starts at least one period after the previous occurrence has ended.
+- After a process has stalled for many periods, the task runs only once to catch up.
+- A stopped task does not run.
 """
 
 from __future__ import annotations
@@ -42,13 +44,13 @@ _FAILURE_STATUSES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DIS
 
 @dataclass(slots=True)
 class ModelSchedule:
-    """The expected schedule of one task. Timestamps are on the engine's clock.
+    """The schedule that the model expects for one periodic task. Timestamps are on the engine's clock.
 
     Attributes:
-        number: The number of the last occurrence.
-        due_ms: The earliest time of the next occurrence. While a fixed-rate occurrence runs, the time at which that
-            occurrence was due.
-        running: The unfinished occurrence that the next one waits for.
+        number: The sequence number of the task's latest job.
+        due_ms: The earliest time at which the next job may be created. For a fixed-rate task, the value is not updated
+            until the current job has finished.
+        running: The task's unfinished job, which must finish before the next job is created.
     """
 
     task: str
@@ -71,10 +73,13 @@ class ScheduleModel:
         self._cancelled: list[JobId] = []  # upcoming occurrences that were cancelled in this step
 
     def after_step(self, step: TraceStep) -> None:
-        """Apply a step to the model and compare the schedules. Call this after `JobModel.after_step`.
+        """Update the model with one simulation step, and compare the model's schedules with the engine's schedules.
+
+        Call this method after `JobModel.after_step`.
 
         Raises:
-            InvariantViolation: An occurrence is not allowed, or a schedule differs from the model.
+            InvariantViolation: The engine created a job of a periodic task at the wrong time, or one of its schedules
+                differs from the model.
         """
         self._cancelled = []
         planned = [job for _, job in self.next_occurrences()]
@@ -146,7 +151,9 @@ class ScheduleModel:
         if isinstance(call, Enqueue):
             if spec is None or not spec.frequency_ms or isinstance(answer, Refused):
                 if isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED and stopped:
-                    raise InvariantViolation("P7: a stopped task was refused as already scheduled", call.task)
+                    raise InvariantViolation(
+                        "P7: a call to start a stopped periodic task was refused as a duplicate", call.task
+                    )
             elif not stopped:
                 raise InvariantViolation("P4: a task with an active schedule was scheduled again", call.task)
             else:
@@ -174,10 +181,11 @@ class ScheduleModel:
             self._coverage["task stopped while it ran"] += schedule.running != NO_JOB
 
     def _start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> ModelSchedule:
-        """Start or resume a task's schedule. A job of this task that is still running may delay the next job."""
+        """Start or resume the schedule of a periodic task in the model, and return the schedule."""
         self._coverage["task started"] += 1
         due_ms = _due_after(now_ms, delay_ms or spec.frequency_ms)
         old = self._schedules.get(spec.name)
+        # A job of this task that is still running may delay the next job.
         running = old.running if old is not None else NO_JOB
         number = now_ms // spec.frequency_ms
         if old is not None:
@@ -293,7 +301,8 @@ class ScheduleModel:
 
 
 def _due_after(now_ms: int, duration_ms: int) -> int:
-    """Return the time `duration_ms` after `now_ms`, plus 1 ms because `now_ms` has been rounded down."""
+    """Return the time at which a delay of `duration_ms` that starts at `now_ms` is certain to have passed."""
+    # Add 1 ms, because `now_ms` has been rounded down.
     return now_ms + duration_ms + 1
 
 

@@ -1,8 +1,8 @@
 """The state of the single-node model: the expected state of every job, and the callers that wait for jobs.
 
-The state is derived only from what callers and the executor observe. In some cases the engine is free to choose, for
-example whether it still remembers a finished job. The model then answers two questions: whether the engine must
-remember the job, and whether it may.
+The state is derived only from what callers and the executor observe. In some cases several behaviours of the engine are
+correct. For example, the engine is free to remember a finished job for longer than required. The model therefore has
+separate methods for what the engine must remember and for what it may remember.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ModelJob:
     Attributes:
         not_before_us: The time on the node's clock before which the job must not start.
         shard_name: The shard that holds the job. Each shard has its own size limits.
-        number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
+        number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         state: The job's state. READY includes delayed jobs, and ASSIGNED includes running jobs.
         started: Whether the executor has reported that the current attempt has started.
         open_children: For a broadcast, the unfinished child jobs and their members.
@@ -119,18 +119,16 @@ class ModelState:
         )
 
     def may_be_known(self, job: JobId) -> bool:
-        """Return whether the engine is allowed to treat another enqueue call with this job id as a duplicate.
-
-        The engine forgets expired ids only when its timer fires, so it can remember an id for longer than required.
-        """
+        """Return whether the engine is allowed to treat another enqueue call with this job id as a duplicate."""
         known = self.jobs.get(job)
         if known is None or self.is_present(job):
             return known is not None
+        # The engine forgets expired ids only when its timer fires, so it can remember an id for longer than required.
         age_ms = self.ticked_ms - known.ended_ms
         return age_ms < max(known.result_ttl_ms, TOMBSTONE_MIN_MS) or (known.keyed and age_ms < self._limits.id_ttl_ms)
 
     def result_is_kept(self, job: ModelJob, now_ms: int) -> bool:
-        """Return whether the engine must still have the job's result, which cannot have expired or been evicted yet."""
+        """Return whether the engine must still store the job's result, because it may not expire or evict it yet."""
         if now_ms - job.ended_ms >= job.result_ttl_ms:
             return False
         return _count_from(self._ends_ms[job.shard_name], job.ended_ms) <= self._limits.results_max_count
@@ -176,7 +174,8 @@ class ModelState:
     def requeue(self, job: ModelJob, not_before_us: int, *, counted: bool) -> None:
         """Put a job back in the queue.
 
-        `counted` is True if the last run counts against the task's retries, and False if the job was snoozed.
+        `counted` is True if the last run failed and uses up a retry. It is False if the job postponed itself by raising
+        `Snooze`.
         """
         job.state, job.started, job.not_before_us = JobState.READY, False, not_before_us
         job.tries += counted
@@ -227,7 +226,7 @@ class ModelState:
         self._finish_if_complete(job, now_ms)
 
     def set_incarnation(self, incarnation: Incarnation) -> None:
-        """Move the node's unfinished broadcast jobs to its new incarnation after the node has rejoined the cluster."""
+        """Record the node's new incarnation in every unfinished broadcast, after the node has rejoined the cluster."""
         for job in self.live.values():
             job.open_children = dict.fromkeys(job.open_children, incarnation)
 

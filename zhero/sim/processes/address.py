@@ -18,15 +18,15 @@ class SimAddress:
 
     Attributes:
         name: The name of the address and of its nodes, such as "web-1".
-        host: The number of the machine. Processes on one host freeze together.
+        host: The number of the machine. A fault that freezes a machine suspends all its processes.
         specs: The task definitions that a new process starts with.
-        workers: The number of slots that a new process starts with.
+        workers: The number of worker slots that a new process starts with.
         advertised: Whether the address is reached through a proxy.
-        seeds: The seed endpoints of a new process.
+        seeds: The endpoints that a new process contacts to join the cluster.
         node: The most recent process, which may have exited, or None if none has started yet.
-        local_caller: The caller inside that process.
+        local_caller: The simulated application code that runs inside the most recent process.
         past_nodes: The earlier processes, oldest first.
-        node_id: The node id that new processes reuse, as from a data directory, or None for a new id each time.
+        node_id: The node id that every new process uses, or None if each process gets a new id.
         disk: The disk that holds the journal, or None if there is no journal.
         stays_away: Whether no process may start here until all faults are healed.
     """

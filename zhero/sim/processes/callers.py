@@ -54,7 +54,7 @@ class SimCallTarget(Protocol):
 
 
 class SimLocalCaller:
-    """Simulated application code that calls the node in its own process."""
+    """Simulated application code that runs in the same process as a node and makes calls to that node."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class SimLocalCaller:
         return self._ids
 
     def on_reply(self, ref: int, answer: Answer) -> None:
-        """Record the reply to a call. If the reply accepts jobs, sometimes wait for the result of one of those jobs."""
+        """Record the reply to a call. If jobs were enqueued, sometimes make another call that waits for one of them."""
         call = self._pending.pop(ref, None)
         if call is None:
             return  # the call was abandoned just before the reply arrived
@@ -127,11 +127,11 @@ class SimLocalCaller:
 
 
 class SimClient:
-    """A simulated program that is not a member and calls a node over the network.
+    """A simulated program that is not a member of the cluster and calls a node over the network.
 
     Args:
-        endpoints: The endpoints that the client may connect to. After repeated timeouts the client may switch to
-            another endpoint. It then drops its pending requests, because the previous node may have accepted them.
+        endpoints: The endpoints that the client may connect to. After repeated timeouts, the client may switch to
+            another endpoint.
 
     Attributes:
         address: The client's own address, at which no process listens.
@@ -198,17 +198,15 @@ class SimClient:
             self._send([Hello()])
 
     def _disconnect(self) -> None:
-        """Close the connection, and forget which node was at the other end, because that node may have exited."""
+        """Close the connection, and forget the identity of the node at the other end."""
         self._peer = None
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
     def _forget_peer(self) -> None:
-        """Forget the identity of the connected node, because that node may have exited.
-
-        Later frames are then addressed to any node that listens at the endpoint.
-        """
+        """Forget the identity of the connected node, so that later frames go to whichever node is at the endpoint."""
+        # The connection has broken, so the node may have exited and been replaced.
         self._peer = None
 
     def _send(self, messages: list[Message]) -> None:
@@ -220,12 +218,13 @@ class SimClient:
     def _may_send(self, message: Message) -> bool:
         """Return whether the client is allowed to send this message to the node that it is connected to.
 
-        The client sends an enqueue call only to a node whose identity it knows. It never repeats that call to a
-        different node, because that node might not know yet whether the jobs exist. A real client raises `NotReached`
-        in that case.
+        An enqueue call may be sent only after the node has identified itself, and may be resent only to that same node.
+        All other messages are always allowed.
         """
         if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
             return True
+        # A different node might not know yet whether the jobs exist, and would then create them again. A real client
+        # raises `NotReached` instead of resending to a different node.
         return self._peer is not None and self._enqueue_targets.setdefault(message.ref, self._peer) == self._peer
 
     def _call_and_repeat(self) -> None:
@@ -297,9 +296,11 @@ class SimClient:
                 self._switch_endpoint()
 
     def _switch_endpoint(self) -> None:
-        """Reconnect, possibly to another endpoint, because the current node may have exited."""
+        """Reconnect to a randomly chosen endpoint. The client does this when its node has stopped replying."""
         if len(self._endpoints) > 1:
             self._endpoint = self._rng.choice(self._endpoints)
+            # Do not resend the pending requests. The previous node may have accepted them, and the jobs would then be
+            # enqueued twice.
             self._pending.clear()
             self._ids = IdSource(self._rng.getrandbits(64))
         self._connect()

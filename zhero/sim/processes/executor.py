@@ -75,14 +75,14 @@ class SimExecutor:
         self._fill_slots()
 
     def stop_starting(self) -> None:
-        """Drop the jobs that have not started. This node has left the cluster, so other nodes will run them."""
+        """Drop the queued jobs that have not started. Call this method when the node has left the cluster."""
         self._queued.clear()
         self.unreported = {report.job for report in self._finished}
 
     def stop(self, job: JobId, *, requeue: bool = False) -> bool:
         """Try to stop a job. Return False if the job cannot be interrupted.
 
-        In both cases, the executor later reports the job as finished.
+        Whether or not the job is interrupted, the executor later reports that the job has finished.
         """
         for run in self._queued:
             if run.job == job:
@@ -108,7 +108,8 @@ class SimExecutor:
         return run is not None and not self._sim_tasks[run.header.task].stoppable
 
     def resize(self, slots: int) -> None:
-        """Change the number of worker slots. A real executor gains a slot while one of its jobs awaits another job."""
+        """Change the number of worker slots, and start queued jobs if slots have become free."""
+        # The number also changes in a real executor, which gains a slot while one of its jobs awaits another job.
         self.slots = slots
         self._fill_slots()
         self._wake()

@@ -119,7 +119,7 @@ class SimLoop:
         return self.is_paused or (self.is_blocked and self._simulation.now_us - self.last_run_at_us >= _STUCK_US)
 
     def ran_between(self, from_us: int, until_us: int) -> bool:
-        """Return whether the loop ran at least once between the two times, or is running now."""
+        """Return whether the event loop was able to run at some time between `from_us` and `until_us`."""
         is_late = self.is_stalled and self.last_run_at_us <= from_us
         return not (is_late or any(since <= from_us and until_us <= until for since, until in self._stalls))
 

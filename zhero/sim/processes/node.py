@@ -113,13 +113,13 @@ class SimEnvironment(Protocol):
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation has a single node without a disk. Only such a node is compared with the model."""
+        """Whether the simulation checks its node against the reference model. This requires one node and no disk."""
         ...
 
     def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
 
     def wall_clock_ms(self, address: str) -> int | None:
-        """Return the wall clock at an address in ms since the epoch, or None if wall clocks are not simulated."""
+        """Return the wall clock time of the node at `address`, or None if wall clocks are not simulated."""
         ...
 
 
@@ -130,7 +130,7 @@ class SimNode:
         address: The name of the address, which is also the node's name.
         seeds: The endpoints of the nodes to contact at startup.
         disk: The disk that holds the journal, or None for a node without a journal.
-        has_older_node: Whether discovery found an older local node. See `Engine`.
+        has_older_node: Whether another node of the cluster was already running on this host. See `Engine`.
     """
 
     def __init__(
@@ -334,10 +334,8 @@ class SimNode:
         self._submit_input("give_up", ref, action)
 
     def receive(self, frame: Frame) -> None:
-        """Pass an incoming frame to the engine.
-
-        To test the engine's batching, this method sometimes indicates that more frames will follow.
-        """
+        """Pass an incoming frame to the engine."""
+        # To test the engine's batching, sometimes indicate that more frames will follow.
         more = bool(frame.reliable) and not frame.messages and self._simulation.rng.random() < _MORE_SHARE
         self._submit_input("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
@@ -447,13 +445,15 @@ class SimNode:
             )
 
     def _tick(self) -> None:
-        """Let the engine process its timeouts. Repeat this until the engine's next deadline is in the future.
+        """Call the engine's `tick` method until the engine has processed all timeouts that are due.
 
-        Three calls must be enough. The worst case is a node that restarts alone: it first recovers its own shard, then
-        the replicas of other shards, and then the jobs that are due.
+        Raises:
+            InvariantViolation: A timeout is still due after three calls.
         """
         deadline_ms: int | None = None
         self._sync_wall_clock()
+        # Three calls must be enough. The worst case is a node that restarts alone: it first recovers its own shard,
+        # then the replicas of other shards, and then the jobs that are due.
         for _ in range(3):
             self._run_step("tick", None, self.engine.tick)
             deadline_ms = self.engine.deadline_ms()
@@ -542,9 +542,10 @@ class SimNode:
         return calls
 
     def _defer_enqueues(self, step: TraceStep) -> None:
-        """Postpone the checking of enqueue calls that arrive before the node has joined the cluster.
+        """Move enqueue calls that arrive before the node has joined the cluster to a later step of the trace.
 
-        The model expects these calls in the step in which the node joins or starts to leave.
+        The engine handles such calls only when the node joins or starts to shut down, so the checkers must see them in
+        that later step.
         """
         leaves = any(isinstance(call, Leave) for _, call in step.calls)
         if not step.joins_now and not leaves:
@@ -556,10 +557,8 @@ class SimNode:
         self._deferred_calls = []
 
     def _run_checkers(self, step: TraceStep) -> None:
-        """Run the checkers on one call into the engine.
-
-        If the call is a network event that involves no job, the checkers for a single node are usually skipped.
-        """
+        """Run the checkers on one call into the engine."""
+        # To save time, usually skip the per-node checkers for network events that involve no job.
         if step.method not in _NETWORK_INPUTS or step.is_about_jobs:
             for checker in self.checkers:
                 checker.after_step(step)

@@ -26,9 +26,9 @@ class ObservedState:
         has_left: Whether the node has reported that its shutdown is complete.
         left_at_us: The time of that report.
         abandoned_count: The number of jobs that the node could not hand off.
-        missed_deadline: Whether the shutdown ran out of time, so that the node's replicas may exist nowhere else.
-        is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
-        journal_late_since_us: The time since which the journal lacks accepted jobs, or 0 if it is up to date.
+        missed_deadline: Whether the shutdown timed out. Replicas that the node held may then have been lost.
+        is_unconfirmed: Whether the node has paused starting jobs until its peers confirm that it is still a member.
+        journal_late_since_us: The time at which the journal fell behind the accepted jobs, or 0 if it is up to date.
     """
 
     def __init__(self, coverage: Counter[str]) -> None:

@@ -1,7 +1,7 @@
-"""The sockets of one simulated node, managed per peer incarnation as in the real ZeroMQ driver.
+"""The sockets of one simulated node, which behave like those of the real ZeroMQ driver.
 
-Each incarnation has its own channel. Incarnations with the same heartbeat endpoint share one subscription. Join
-requests use temporary channels, one per endpoint.
+The node opens one channel to each incarnation of a peer, and one subscription to each endpoint that publishes
+heartbeats. To send a join request, it opens a temporary channel to the target endpoint.
 """
 
 from __future__ import annotations
