@@ -1,19 +1,20 @@
 """Graceful shutdown: the node hands its shards off, lets running jobs finish, and then leaves the cluster.
 
-The shards move at once to a member that stays in the cluster (the successor). So if the process is killed later, only
-the jobs that still run on it are affected. Running jobs and the application can use the node until it has left. Clients
-are sent to other nodes.
+The node first moves its shards to a member that stays in the cluster (the successor). If the process is killed after
+that, only the jobs that still run in it are affected. Running jobs and the application can use the node until it has
+left. Clients are redirected to other nodes.
 
-If no member stays, as when a whole service stops, what happens depends on the journal:
+If all members are stopping, what happens to the queued jobs depends on the journal:
 
-- With a journal that the user configured, jobs that have not started are left in it.
+- With a journal that the user configured, jobs that have not started stay in the journal.
 - With the default journal, the node runs the jobs that are ready, because the program may never start again.
-- Without a journal, the node runs the ready jobs and hands the rest to the oldest member. That member waits for a new
-  node if it has jobs that would be lost, and reports how many were lost.
+- Without a journal, the node runs the ready jobs and hands the other jobs to the oldest member. The oldest member waits
+  a while for a new node that can take these jobs. If none joins, the member reports how many jobs were lost.
 
-The node keeps its replicas until their primaries have other backups, and takes part in failovers until it has left. At
-the deadline, the node interrupts the jobs that are still running. It waits until they have stopped, so that they count
-against their concurrency limits until then.
+Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup.
+
+At the shutdown deadline, the node interrupts the jobs that are still running. It leaves only after these jobs have
+stopped, so that they count against their concurrency limits for as long as they run.
 """
 
 from __future__ import annotations
@@ -45,24 +46,28 @@ from .schema.timestamps import earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_IDLE_MS = 10_000
-"""How long a client must be idle before a stopping node no longer notifies the client of the shutdown.
+"""A stopping node sends a shutdown notice only to the clients that were active within this many milliseconds.
 
-Such a client connects to another node when it notices that its connection is closed.
+The other clients connect to another node when they notice that their connection is closed.
 """
 LINGER_MS = 200
-"""How long a stopping node waits after it has notified a client, so that requests in transit can still arrive."""
-DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
-"""The maximum extension of the shutdown deadline.
+"""How long a stopping node keeps serving after it has sent a shutdown notice to a client.
 
-The deadline is extended after the event loop was blocked, and while the node checks whether it still has its shards.
-Until the node has processed the pending messages, it cannot report which jobs it has finished, and those jobs would run
-again. The value is longer than the time for which a failover waits for the reply of a slow member.
+The delay lets requests that the client has already sent arrive.
+"""
+# The extension lets the node process pending messages and report its finished jobs, which would otherwise run again. It
+# is longer than the time for which a failover waits for the reply of a slow member.
+DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
+"""The maximum time by which the deadline of a graceful shutdown is extended.
+
+The deadline is extended after the event loop was blocked, and while the node checks whether it is still the primary of
+its shards.
 """
 LAST_START_PERCENT = 75
-"""The point in a graceful shutdown at which the node stops starting jobs, as a percentage of the timeout.
+"""The percentage of the graceful shutdown timeout after which the node stops starting jobs.
 
-This applies only to jobs that could also run after the shutdown. A job that started after this point might be
-interrupted at the deadline.
+A job that started later might be interrupted at the deadline. The node still starts jobs that would otherwise be lost,
+because neither another member nor a journal can keep them.
 """
 STOP_MS = 4_000
 """How long a stopping node waits for interrupted jobs to stop. The executor stops them by force within this time."""
@@ -179,7 +184,7 @@ class Draining:
             self._until_ms = max(self._until_ms, now_ms + min(paused_ms, DEADLINE_EXTENSION_MS))
 
     def handle_member_removed(self, incarnation: Incarnation) -> None:
-        """Forget that a member refused to take this node's shards, because that member has died or left."""
+        """Remove a member that has died or left from the set of members that have refused this node's shards."""
         self._refused_by.pop(incarnation, None)
 
     def deadline_ms(self) -> int | None:
@@ -238,7 +243,7 @@ class Draining:
             self._leave(now_ms)
 
     def _starts_jobs(self, successor: Member | None) -> bool:
-        """Return whether this node still starts jobs."""
+        """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
         if self._stop_by_ms is not None:
             return False
         if self._last_start_ms is None and (successor is not None or self._journal.is_current):
@@ -294,10 +299,9 @@ class Draining:
         return any(member is not None and not member.is_leaving for member in members)
 
     def _choose_successor(self) -> Member | None:
-        """Return the member that should receive this node's shards, or None.
+        """Return the member that should receive this node's shards, or None if this node should keep them for now.
 
-        This is normally the oldest member that is not leaving. If all members are leaving, a node with a journal keeps
-        its shards. A node without a journal first runs all the jobs that it can, and then chooses the oldest member.
+        This is normally the oldest member that is not leaving.
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._refused_by]
@@ -308,14 +312,17 @@ class Draining:
         )
         if successor is None or not successor.is_leaving:
             return successor
+        # All members are leaving. A node with a journal keeps its shards. A node without a journal first runs all the
+        # jobs that it can, and then chooses the oldest member.
         is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
         return None if is_last or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
-        """Return a backup of the shard that is not leaving and has a complete replica, or None.
+        """Return a backup to which the shard can be handed off, or None.
 
-        For the delayed queue the result is always None, because that queue must go to the oldest member.
+        The backup must have a complete replica and must not be leaving.
         """
+        # The delayed queue must go to the oldest member, even if another member has a complete replica.
         if log.name == "delayed":
             return None
         candidates = [
@@ -365,6 +372,9 @@ class Draining:
 
 
 def _is_empty(log: ShardLog) -> bool:
-    """Return whether the shard has nothing to hand on: no jobs, schedules, results or record of absorbed logs."""
+    """Return whether the shard contains nothing that another node would need.
+
+    An empty shard has no jobs, dead letters, schedules or results, and no record of shards that were merged into it.
+    """
     shard = log.shard
     return not (len(shard) or shard.dead or shard.schedules or len(shard.results) or shard.lineage.known)

@@ -157,7 +157,10 @@ class Engine:
 
     @property
     def is_stable(self) -> bool:
-        """Whether the node has joined, and every shard that it knows has a primary."""
+        """Whether this node has joined the cluster, and no failover, shard handoff or shutdown is in progress on it.
+
+        The value is always False with `partition="majority"`.
+        """
         return self.has_joined and self._has_stable_primaries()
 
     @property
@@ -194,7 +197,11 @@ class Engine:
         return self._replicas
 
     def is_for_other_code(self, call: Enqueue) -> bool:
-        """Return whether the call's arguments fit another member's version of the task, but not this node's version."""
+        """Return whether the enqueued arguments suit only another member's version of the task.
+
+        This is the case if the task's signature on another member accepts the arguments, but the signature on this node
+        does not.
+        """
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
         definitions = {
             member.incarnation: definition_of(member.specs[call.task])
@@ -209,14 +216,14 @@ class Engine:
         return job.has_signature and bool(candidates) and self.me.incarnation not in candidates
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return which nodes are waiting for which other nodes, as (waiting node, awaited node) pairs.
-
-        There is one pair for each shard that cannot be served until another node acts.
-        """
+        """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node."""
         return self._placement.wait_edges()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield each known shard with its failover phase. Do not call this from inside another engine method."""
+        """Yield the id and the failover phase of each shard of which this node has a copy.
+
+        Do not call this from inside another engine method.
+        """
         return self._placement.phases(is_recovering=self._recovery.has_frozen_shards)
 
     @property
@@ -458,10 +465,8 @@ class Engine:
         return earliest(self._job_deadline_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
-        """Return whether `tick` has any work to do, not counting the timers for membership.
-
-        Ready jobs count as work, because `tick` must report jobs whose task no member defines.
-        """
+        """Return whether `tick` has any work to do. The timers of the membership protocol are not considered."""
+        # Ready jobs count as work, because `tick` must report jobs whose task no member defines.
         if self._pending_work.cluster or any(log.shard.has_ready for log in self._shards.logs):
             return True
         deadline_ms = self._job_deadline_ms()
@@ -613,11 +618,9 @@ class Engine:
         self._pending_work.journal = True
 
     def _has_stable_primaries(self) -> bool:
-        """Return whether every shard has a primary, and no primary is about to change.
-
-        With `partition="majority"` the result is always False, because this node can gain or lose its majority at any
-        time.
-        """
+        """Return whether every shard has a primary, and no primary is about to change."""
+        # With `partition="majority"` the result is always False: this node can lose its majority at any time, and must
+        # then stop serving its shards.
         return (
             self._placement.is_idle
             and self._recovery.is_idle
@@ -625,7 +628,7 @@ class Engine:
         )
 
     def _is_steady(self) -> bool:
-        """Return whether jobs can take the fast path, without involving membership or failover."""
+        """Return whether the cluster is stable, so that job processing can skip the membership and failover steps."""
         return (
             self._has_stable_primaries()
             and self._membership.is_member
@@ -652,14 +655,15 @@ class Engine:
         return self._outbox.drain()
 
     def _detect_pause(self, now_ms: int) -> None:
-        """Check whether this process was suspended or stalled. Every method that handles an input calls this first.
+        """Check whether this process was suspended or stalled, and if so, notify the components that use timeouts.
 
-        After a stall, this node has not read its peers' messages yet, so it must not suspect the peers of being dead.
-        The cluster might also have elected a new leader meanwhile.
+        Every method that handles an input calls this method first.
         """
         if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return
         self._pause_checked_at_ms = now_ms
+        # After a stall, this node has not read its peers' messages yet, so it must not suspect the peers of being dead.
+        # The cluster might also have elected a new leader meanwhile.
         paused_ms = self._membership.detect_pause(now_ms)
         if paused_ms:
             self._pending_work.cluster = True

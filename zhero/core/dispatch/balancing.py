@@ -85,9 +85,10 @@ class WorkerStates(dict[Incarnation, WorkerState]):
         return behind
 
     def limit_lag(self) -> None:
-        """Limit how far a worker can fall behind the others in load balancing.
+        """Limit how far a worker's count of assigned jobs (`virtual_time`) can fall behind those of the other workers.
 
-        Otherwise a worker that was busy for a long time would afterwards get all the jobs that it missed.
+        Load balancing prefers the worker with the lowest count. Without the limit, a worker that was busy for a long
+        time would afterwards receive all new jobs until it had caught up.
         """
         states, maximum = self.values(), 0
         for state in states:

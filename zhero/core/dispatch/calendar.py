@@ -1,12 +1,9 @@
 """Computation of the times at which cron tasks are due.
 
-The core knows nothing about months or time zones. The runtime gives it a function that evaluates cron expressions
-(`NextCronTime`), and the offset between the wall clock and the engine clock. The offset can jump. Only the owner of the
-delayed queue evaluates expressions: replicas and journals store the results.
+The core knows nothing about months or time zones. The runtime supplies a function that evaluates cron expressions
+(`NextCronTime`). It also supplies the offset between the wall clock and the engine clock, which can change suddenly.
 
-The next time is always computed from the previous cron time, not from the current time. When daylight saving time ends
-and an hour repeats, "the next 01:30" could otherwise be 45 minutes in the past. `CLOCK_ROLLBACK_MAX_MS` defines the one
-exception.
+Only the elected leader evaluates cron expressions. Replicas and journals store the computed times.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ naming what is missing, if this process cannot evaluate the expression.
 """
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
-"""The largest backward jump of the wall clock after which cron tasks do not repeat their earlier runs.
+"""The largest backward jump of the wall clock that cron schedules tolerate.
 
-After a larger jump, the old time is assumed to have been wrong, and schedules continue from the new time. Debian's
-cron(8) uses the same limit.
+After a smaller jump, a schedule waits until the clock has caught up, so no run is repeated. After a larger jump, the
+schedule continues from the new time, and runs can be repeated. Debian's cron(8) uses the same limit.
 """
 CLOCK_MARGIN_MS = 5
 """A small delay that is added to each cron time, so that no cron job starts early.
@@ -56,10 +53,13 @@ class Calendar:
         return now_ms + self.wall_offset_ms
 
     def next_time(self, spec: TaskSpec, time_ms: int) -> int | None:
-        """Return the first cron time of a task after `time_ms`.
+        """Return the first time after `time_ms` that matches the task's cron expression.
 
         Return None if there is no such time, or if the expression cannot be evaluated (see `errors`).
         """
+        # Callers pass the time of the previous run, not the current time. When daylight saving time ends and an hour
+        # repeats, "the next 01:30" could otherwise be 45 minutes in the past. `CLOCK_ROLLBACK_MAX_MS` defines the one
+        # exception.
         query = (spec.cron, time_ms)
         cached = self._cache.get(spec.name)
         if cached is None or cached[0] != query:
@@ -73,14 +73,13 @@ class Calendar:
         return cached[1]
 
     def due_wall_ms(self, spec: TaskSpec, time_ms: int) -> int:
-        """Return the wall-clock time at which the cron run scheduled for `time_ms` is due, including
-        the task's jitter.
-        """
+        """Return the wall-clock time at which a cron run is due: its scheduled time `time_ms` plus the jitter."""
         return time_ms + _jitter_ms(spec.jitter_ms, spec.name, time_ms)
 
     def due_at_ms(self, spec: TaskSpec, time_ms: int) -> int:
-        """Return when the cron run scheduled for `time_ms` is due, on the engine's clock and including the task's
-        jitter.
+        """Return the time on the engine clock at which a cron run is due.
+
+        `time_ms` is the run's scheduled time on the wall clock. The result includes the task's jitter.
         """
         return max(1, self.due_wall_ms(spec, time_ms) - self.wall_offset_ms + CLOCK_MARGIN_MS)
 
@@ -118,5 +117,8 @@ def _jitter_ms(max_ms: int, task: str, time_ms: int) -> int:
 
 
 def no_cron_times(cron: str, time_ms: int) -> int | None:
-    """Return None for every expression. This is the default for an engine without cron support."""
+    """Return None for every cron expression.
+
+    An engine without cron support uses this function in place of one that computes the next run time.
+    """
     return None

@@ -1,15 +1,16 @@
-"""Scheduling of cron tasks. Each cron time runs at most once, even if the delayed queue gets a new owner.
+"""Scheduling of cron tasks. Each scheduled run happens at most once, even if the cluster elects a new leader.
 
-An *occurrence* is one scheduled run. Its number is its scheduled time in milliseconds since the epoch, so every node
-derives the same job id for it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms`
-is recomputed from that when the definition, the wall clock or the owner changes.
+The *number* of a run is its scheduled time in milliseconds since the epoch. The job id is computed from the task name
+and this number, so it is the same on every node. A schedule's `number` is the time up to which all runs are done. The
+schedule's `due_at_ms` is recomputed when the task definition, the wall clock or the leader changes.
 
-- If occurrences were missed because no node was running, only the latest one runs, and only within `max_late_ms`.
-- Occurrences that become due while the previous one is running are skipped, with an event. With scope "all", only the
-  members that are still busy skip it.
-- A changed expression applies from now on. Earlier times that match it do not run.
+- If runs were missed because no node was running, only the latest missed run is made up. It is skipped too if it is
+  more than `max_late_ms` late.
+- A run that becomes due while the previous run is in progress is skipped, and an event is emitted. For a broadcast
+  task, which runs on every node, only the nodes that are still busy skip the run.
+- When the cron expression changes, only future times that match the new expression are scheduled.
 
-A member without cron support sees such a schedule as inactive, and keeps it unchanged for a later owner.
+A leader without cron support starts no cron runs. It keeps the schedules unchanged for a later leader.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
 
 
 class CronScheduler:
-    """Creates the scheduled runs of cron tasks while this node is the owner of the delayed queue.
+    """Creates the scheduled runs of cron tasks while this node is the elected leader of the cluster.
 
     Args:
         schedules: Returns the schedules by task name.
@@ -75,7 +76,7 @@ class CronScheduler:
     def refresh(self, spec: TaskSpec, now_ms: int, *, always_emit: bool = False) -> None:
         """Recompute the schedule of a cron task.
 
-        Call this when the task's definition, the wall clock or the owner of the delayed queue may have changed.
+        Call this when the task's definition, the wall clock or the elected leader may have changed.
 
         Args:
             always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.

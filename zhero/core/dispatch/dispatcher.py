@@ -1,18 +1,26 @@
 """The dispatcher, which assigns the ready jobs of this node's shards to workers.
 
-The primary decides alone. It assigns each job to the next worker in turn (`balancing.py`) among those that accept the
-task, have free capacity and whose event loop is not blocked. The capacity of a remote worker is its last reported
-*window* (the number of jobs that it accepts from this primary) minus the jobs that are assigned to it
-(`flow_control.py`). A window is an absolute number, so a repeated update does no harm. A job stays on its primary until
-a worker has a slot for it, so no other work stealing is needed.
+The primary of a shard chooses the worker for each job without asking other nodes. The workers take turns
+(`balancing.py`). A worker is passed over if it does not accept the task, has no free capacity, or has a blocked event
+loop.
 
-The first attempt of a job starts when the job's log entry is committed. Some runs also wait until the assignment itself
-is committed: later attempts, at-most-once jobs, jobs whose rate limit allows about one job per second or fewer, and all
-jobs in majority mode.
+Each remote worker reports its *window*: the number of jobs that it accepts from this primary at once
+(`flow_control.py`). The worker's free capacity is its window minus the jobs that are assigned to it. A job stays on its
+primary until a worker has free capacity, so workers never need to take jobs from each other.
 
-Two shortcuts reduce latency. If a job waits for only one backup and that backup is the next worker, the assignment
-travels with the log entry and saves a round trip (`start_gate.py`). A single ready job bypasses the ready queues
-(`Dispatcher.dispatch_single`).
+A job can start when the log entry that enqueued it is committed. The following jobs also wait until the log entry that
+assigns them to a worker is committed:
+
+- retries;
+- at-most-once jobs;
+- jobs whose rate limit allows about one job per second or fewer;
+- all jobs, if `partition="majority"` is set.
+
+Two shortcuts reduce latency:
+
+- If the chosen worker is the job's only backup, the primary sends the log entry and the assignment together. This saves
+  a round trip (`start_gate.py`).
+- If only one job is ready, that job bypasses the ready queues (`Dispatcher.dispatch_single`).
 """
 
 from __future__ import annotations
@@ -40,14 +48,13 @@ from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32
-"""Limits how many jobs a worker gets in one turn when several workers have free capacity.
+"""The divisor that determines how many jobs a worker gets at a time when several workers have free capacity.
 
-The worker gets its free capacity divided by this number, but at least one job. Only a worker that prefetches short jobs
-has enough capacity to get more than one job.
+The number of jobs is the worker's free capacity divided by this constant, but at least one.
 """
 ASSIGN_MAX_COUNT = 1_000
 CHECK_MS = 5_000
-"""Interval at which a primary asks its workers whether they still have the jobs that it assigned long ago."""
+"""How often a primary checks for lost assignments, by asking its workers whether they still have their jobs."""
 CHECK_DRAINING_MS = 250
 """Interval at which a primary checks for lost assignments during a graceful shutdown.
 
@@ -116,6 +123,7 @@ class Dispatcher:
         Workers send this number with their results.
         """
         worker_state = self._workers[sender]
+        # A window is an absolute number, so a repeated update does no harm.
         worker_state.window = window
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
 
@@ -190,7 +198,7 @@ class Dispatcher:
         worker_state.has_offered = False
 
     def process_pending(self, now_ms: int) -> None:
-        """Assign as many ready jobs as the workers have capacity for, and send the assignments."""
+        """Assign as many ready jobs as the workers have capacity for, and send these jobs to the workers."""
         self._fairness_wait_until_ms = None
         if self._postponed:
             postponed, self._postponed = self._postponed, []
@@ -234,7 +242,7 @@ class Dispatcher:
                 self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
-        """Return a `(task name, task definition)` pair for each kind of job that is ready and needs a worker."""
+        """Return the tasks that have ready jobs waiting for a worker, as `(task name, task definition)` pairs."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_queued and not log.is_frozen:
@@ -293,11 +301,13 @@ class Dispatcher:
                 break
 
     def _assign_to_backups(self, now_ms: int) -> None:
-        """Save a round trip by assigning new jobs to the shard's backup before the jobs are replicated.
+        """Assign new jobs to the shard's backup without waiting for the backup to acknowledge their log entries.
 
-        This is done only if the shard has a single backup and that backup is the next worker in turn. The assignment
-        follows the log entry on the same ordered connection, so the backup stores each job before running it.
+        This saves a round trip. It is done only if the jobs need a single backup, and load balancing has chosen that
+        backup as the next worker.
         """
+        # The assignment follows the log entry on the same ordered connection, so the backup stores each job before
+        # running it.
         for log in self._shards.logs:
             for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
                 backup = log.only_backup(replica_count)
@@ -327,8 +337,9 @@ class Dispatcher:
         return has_assigned
 
     def _free_capacities(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
-        """Return the free capacity of each worker that can take a job and can run at least one of the tasks in
-        `wanted`.
+        """Return how many more jobs each worker can accept.
+
+        Only workers that have free capacity and can run at least one task in `wanted` are included.
         """
         capacities: dict[Incarnation, int] = {}
         for incarnation, member in self._member_list.members.items():
@@ -339,13 +350,17 @@ class Dispatcher:
 
     def _batch_size(self, incarnation: Incarnation, capacities: dict[Incarnation, int]) -> int:
         """Return how many jobs to assign to a worker in one turn."""
+        # Only a worker that prefetches short jobs has enough capacity to get more than one job per turn.
         return min(
             capacities[incarnation],
             ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[incarnation] // BATCH_DIVISOR),
         )
 
     def _charge(self, member: Member, count: int, capacities: dict[Incarnation, int]) -> None:
-        """Record that `member` was given `count` jobs: increase its load and reduce its entry in `capacities`."""
+        """Record that `count` jobs were assigned to `member`.
+
+        This increases the member's load for load balancing, and reduces its free capacity in `capacities`.
+        """
         self._workers[member.incarnation].virtual_time += count * STRIDE // max(1, member.slots)
         capacities[member.incarnation] -= count
         if capacities[member.incarnation] <= 0:
@@ -367,16 +382,14 @@ class Dispatcher:
         return must_wait
 
     def _assign_from_shards(self, logs: list[ShardLog], member: Member, count: int, now_ms: int) -> int:
-        """Assign up to `count` jobs to `member`, and return how many were assigned.
-
-        The local queue and the delayed queue take turns, so a job that has just become due does not wait behind a large
-        backlog of other jobs.
-        """
+        """Assign up to `count` jobs from the shards in `logs` to `member`, and return how many were assigned."""
         # the order is kept per worker, or each worker could always get the same shard
         worker_state = self._workers[member.incarnation]
         if worker_state.reverses_shards:
             logs = logs[::-1]
         assigned_count = 0
+        # The local queue and the delayed queue take turns, so a job that has just become due does not wait behind a
+        # large backlog of other jobs.
         for position, log in enumerate(logs):
             still_to_serve = len(logs) - position
             share = -(-(count - assigned_count) // still_to_serve)
@@ -516,12 +529,12 @@ class Dispatcher:
         self._check_at_ms = min(self._check_at_ms, now_ms + CHECK_DRAINING_MS)
 
     def tick(self, now_ms: int) -> list[tuple[ShardLog, list[JobId]]]:
-        """Ask the workers whether they still have the jobs that were assigned to them long ago.
+        """Check for lost assignments: ask each worker whether it has the jobs that are recorded as assigned to it.
 
-        A former primary may have died after it logged an assignment and before it sent the job.
+        An assignment is lost if a former primary logged it, but died before sending the job to the worker.
 
         Returns:
-            For each shard, the jobs that the shard shows as assigned to this node, but that this node does not have.
+            For each shard, the lost jobs whose worker is this node. Other workers reply later with a message.
         """
         if now_ms < self._check_at_ms:
             return []
@@ -550,13 +563,14 @@ class Dispatcher:
         return lost
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
-        """Yield the jobs that this node's shards wrongly list as assigned to this node, grouped by shard.
+        """Yield the jobs that this node has refused to run, but that its shards still list as assigned to it.
 
-        This node, as a worker, had sent these jobs back to their former primary without starting them. The former
-        primary handed its shard to this node before that message arrived.
+        The jobs are grouped by shard.
         """
         if not self._has_missing_assignments:
             return
+        # This node, as a worker, had sent these jobs back to their former primary without starting them. The former
+        # primary handed its shard to this node before that message arrived.
         local = self._member_list.local.incarnation
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.records.values() if record.worker == local]
@@ -582,11 +596,9 @@ class Dispatcher:
 
     @property
     def _has_missing_assignments(self) -> bool:
-        """Whether this node's shards list jobs as assigned to this node that the local executor does not have.
-
-        This happens if this node had no capacity for some jobs, and their primary handed off the shard before learning
-        that.
-        """
+        """Whether this node's shards list more jobs as assigned to this node than the local executor has."""
+        # This happens if this node refused jobs for lack of capacity, and their primary handed the shard to this node
+        # before it received the refusal.
         local = self._member_list.local.incarnation
         return (
             sum([log.shard.assigned_counts.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
@@ -599,4 +611,4 @@ class Dispatcher:
             Bug: An assignment is still waiting to be sent.
         """
         if self._outgoing or self._after_indexes:
-            raise Bug("assignments were created but not sent")
+            raise Bug("jobs were assigned to workers but were not sent to them")

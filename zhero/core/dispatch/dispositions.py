@@ -1,9 +1,12 @@
 """Conversion of the job results that workers report into log entries.
 
-The worker chooses the *disposition* of a finished run (done, retry, snooze, dead letter or cancelled), so the primary
-needs no task definition. A report counts only if the job is assigned to that worker with that attempt number. A very
-short run may be reported as finished without being reported as started. A remote worker keeps its report until the
-primary has committed it and sent `ReportsAcked`.
+The worker decides what happens to a job after each attempt. This decision is the *disposition*: the job is done, is
+retried, is postponed because it raised `Snooze`, becomes a dead letter, or is cancelled. The primary only records the
+decision, so it does not need the task's definition.
+
+The primary accepts a result only from the job's assigned worker, and only for the current attempt. For a very short
+job, the result can arrive without an earlier "started" message. A remote worker keeps each result until the primary has
+committed the result and sent `ReportsAcked`.
 """
 
 from __future__ import annotations

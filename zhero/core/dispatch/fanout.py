@@ -1,9 +1,10 @@
-"""Broadcasts: a job with scope "all" runs once on every member that has its task and runs workers.
+"""Execution of broadcast jobs. A broadcast job runs once on every member that can run its task.
 
 When a broadcast job becomes ready, one log entry creates a *child job* for each current member. A child job is
 assigned, retried, cancelled and dead-lettered like any other job, but only its own member may run it. Members that
-cannot run the task are reported as skipped, and members that join later are not included. The broadcast finishes with
-its last child job, and its result contains the outcome on every member.
+cannot run the task are reported as skipped. Members that join later are not included.
+
+The broadcast job finishes when all its child jobs have finished. Its result contains the outcome of each child job.
 
 This module has no state. The shard records which child jobs are pending.
 """
@@ -28,10 +29,11 @@ class FanOut:
         self._shards = shards
 
     def process_pending(self, now_ms: int) -> None:
-        """Split each ready broadcast job into one child job per member.
+        """Split each broadcast job that is ready into one child job per member.
 
-        A broadcast keeps waiting if its task is paused or is not defined on any member. This method also finishes each
-        child job whose member cannot run it.
+        A broadcast job keeps waiting if its task is paused or is not defined on any member.
+
+        This method also gives a final status to each child job that its member can no longer run.
         """
         for log in self._shards.logs:
             if log.is_frozen or not log.shard.has_broadcasts:
@@ -67,10 +69,12 @@ class FanOut:
         self._finish_if_complete(log, job, now_ms)
 
     def _finish_stranded(self, log: ShardLog, incarnation: Incarnation, now_ms: int) -> None:
-        """Finish a member's child jobs of broadcasts if the member does not have the task or is leaving the cluster.
+        """Give a final status to the jobs that are reserved for a member, but that the member cannot run.
 
-        No other member is allowed to run these jobs, so they would wait for ever. A job that has run before gets the
-        status `LOST`. The other jobs get the status `SKIPPED`.
+        Such jobs are created by a broadcast, which runs a task on every member. A member cannot run its job if it does
+        not have the task or is leaving the cluster.
+
+        A job that has had an earlier attempt gets the status `LOST`. The other jobs get the status `SKIPPED`.
         """
         shard, member = log.shard, self._member_list.get(incarnation)
         if member is None:
@@ -87,6 +91,7 @@ class FanOut:
         }
         if not is_leaving and not unrunnable:
             return
+        # No other member is allowed to run these jobs, so they would wait for ever.
         outcomes: dict[JobId, Outcome] = {}
         for record in shard.pinned_to(incarnation):
             is_unrunnable = record.header.work_key in unrunnable
@@ -107,7 +112,7 @@ class FanOut:
 
 
 def _is_busy(shard: Shard, member: Member, task: str) -> bool:
-    """Return whether `member` still has an unfinished job from an earlier scheduled broadcast of `task`."""
+    """Return whether `member` has not yet finished an earlier run of `task`, a periodic task that runs on all nodes."""
     return any(
         member.info.incarnation in children.pending.values()
         and shard.records[job].header.task == task

@@ -55,16 +55,16 @@ class FlowControl:
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
     def throttle(self, primary: Incarnation) -> int:
-        """Stop `primary` from assigning more jobs to this node. Return how many jobs it has assigned now."""
+        """Stop `primary` from assigning more jobs to this node. Return how many of its jobs this node currently has."""
         self.throttled[primary] = None
         return self.counts.get(primary, 0)
 
     def offer_slots(self, free_count: int, has_local_work: bool) -> None:
         """Offer `free_count` free slots to the primaries that are waiting for a slot, in round-robin order.
 
-        If no primary is waiting, allow all primaries to assign jobs freely again.
+        If no primary is waiting, every primary may again assign as many jobs as this node has slots.
 
-        If `has_local_work` is true, the ready jobs of this node's own shards get every second turn.
+        If `has_local_work` is true, every second slot is kept for the ready jobs of this node's own shards.
         """
         local = self._member_list.local
         remaining, share = free_count, 1
@@ -111,6 +111,9 @@ class FlowControl:
         self.offered.clear()
 
     def reset_after_rejoin(self) -> None:
-        """Let all primaries assign jobs to this node freely again, because this node has rejoined as a new member."""
+        """Reset flow control after this node has rejoined the cluster as a new member.
+
+        Every primary may again assign as many jobs as this node has slots.
+        """
         self.cancel_offers()
         self.throttled.clear()

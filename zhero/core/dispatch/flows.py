@@ -75,8 +75,8 @@ class WorkflowRunner:
     """The component that advances the workflows in this node's shards.
 
     Args:
-        has_all_jobs: Returns whether this node has finished importing the jobs of which it is the primary.
-        cancel: Cancels a live job.
+        has_all_jobs: Returns whether this node has finished merging in the jobs that it took over from other nodes.
+        cancel: Cancels an unfinished job.
     """
 
     def __init__(
@@ -224,7 +224,7 @@ class WorkflowRunner:
         return values
 
     def _start_step(self, log: ShardLog, graph: WorkflowGraph, number: int, now_ms: int) -> None:
-        """Start a workflow step: add the results of the steps that it depends on to its arguments, and make it due."""
+        """Start a workflow step. The results of the step's dependencies are added to its arguments."""
         del graph.blocked[number]
         record = log.shard.record_of(graph.jobs[number])
         step = step_of(log.shard, record.job)
@@ -253,7 +253,9 @@ class WorkflowRunner:
         elements = self._codec.split(value)
         if elements is None or len(elements) > STEPS_MAX_COUNT:
             description = (
-                "not a list" if elements is None else f"a list of {len(elements)} (at most {STEPS_MAX_COUNT} allowed)"
+                "not a list"
+                if elements is None
+                else f"a list of {len(elements)} elements (the limit is {STEPS_MAX_COUNT})"
             )
             self._reject_step(
                 log, graph, step.number, f"cannot run the step for each element: {step.each} is {description}", now_ms
@@ -307,8 +309,9 @@ class WorkflowRunner:
         graph.mark_finished(job)
 
     def _reject_step(self, log: ShardLog, graph: WorkflowGraph, number: int, reason: str, now_ms: int) -> None:
-        """Fail a workflow step without running it, because its arguments or its combined results are invalid or too
-        large.
+        """Mark a workflow step as failed without running it. `reason` becomes the error message.
+
+        This is used when the step's input is invalid or too large, or when its combined result is too large.
         """
         self._finish_without_run(
             log, graph, graph.jobs[number], Outcome(Status.FAILED, b"", Failure(CANNOT_START, reason)), now_ms
@@ -333,8 +336,10 @@ class WorkflowRunner:
                 log.when_committed(self._limits.backups, partial(self._waiters.handle_job_finished, job, outcome, None))
 
     def _finish_remaining(self, log: ShardLog, flow: JobId, now_ms: int) -> None:
-        """Clean up the jobs of a workflow that has ended: finish the steps that succeeded, and cancel
-        all other steps.
+        """Remove the remaining jobs of a workflow that has ended.
+
+        Successful steps stay in the shard until their workflow ends, and now get the final status "succeeded". Failed
+        steps are removed from the dead letters. All other steps are cancelled.
         """
         shard, outcomes = log.shard, dict[JobId, Outcome]()
         for job in list(shard.steps.jobs.get(flow, ())):

@@ -32,8 +32,8 @@ class WorkflowGraph:
         finished: The jobs that have succeeded or are dead letters.
         dependents: For each step, the steps that depend on it.
         blocked: For each waiting step, the dependencies that have not succeeded yet.
-        elements: For each step that runs one job per list element: all these jobs, and those that have not succeeded
-            yet.
+        elements: For each step that runs one job per list element: a pair. The first item contains all its jobs, and
+            the second item contains the jobs that have not succeeded yet.
         cleanups: The steps that run even if their dependencies fail.
         ready: The steps that can start now.
         unqueued_elements: For each step that runs one job per list element: the elements that have no job yet, in
@@ -126,11 +126,12 @@ class WorkflowGraph:
                     self.ready.append(dependent)
 
     def runnable_cleanups(self) -> list[int]:
-        """Return the waiting steps that run even if their dependencies fail (cleanup steps), and that can start now.
+        """Return the cleanup steps that can start now. A cleanup step is a step that runs even if its dependencies
+        fail.
 
-        Call this when no other step can run. A cleanup step that depends, directly or indirectly, on another waiting
-        cleanup step is not returned yet.
+        Call this only when no other step can run.
         """
+        # A cleanup step that depends, directly or indirectly, on another waiting cleanup step is not returned yet.
         waiting = set[int]()
         for number in sorted(self.blocked):
             if not waiting.isdisjoint(self.blocked[number]) or number in self.cleanups:
@@ -139,24 +140,18 @@ class WorkflowGraph:
 
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
-    """Return the `JobRecord` of a workflow's job, which is either live or a dead letter.
-
-    Such a job always has a record.
-    """
+    """Return the `JobRecord` of a job that belongs to a workflow. The job must be unfinished or a dead letter."""
     return shard.record(job) or shard.dead[job]
 
 
 def _never_started(record: JobRecord) -> bool:
-    """Return whether this workflow step was retried after invalid arguments had prevented it from starting."""
+    """Return whether this workflow step failed before it could start, and is now queued for a retry."""
     return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
 def could_not_start(failure: Failure | None) -> bool:
-    """Return whether `failure` means that a workflow step could not be started.
-
-    Task code could raise an exception that is also named "CanNotBegin". Such a failure has a traceback, and the result
-    for it is False.
-    """
+    """Return whether `failure` means that a workflow step could not be started."""
+    # Task code could raise an exception that is also named "CanNotBegin". Only such a failure has a traceback.
     return failure is not None and failure.kind == CANNOT_START and not failure.traceback
 
 
@@ -176,7 +171,7 @@ def can_run(record: JobRecord) -> bool:
 
 
 def describe_failure(shard: Shard, flow: JobId, graph: WorkflowGraph) -> Failure:
-    """Return the failure of a workflow, which names the step that failed first and its error."""
+    """Build the `Failure` of a failed workflow. Its message names the first failed step and that step's error."""
     dead = [record for job in shard.steps.jobs[flow] if (record := shard.dead.get(job)) is not None and job != flow]
     if not dead:
         missing = sorted(number for number in step_of(shard, flow).needs if number not in graph.jobs)

@@ -1,8 +1,7 @@
-"""Removal of scheduled runs that their schedule has superseded.
+"""Removal of outdated runs of periodic tasks.
 
-During a network partition, each group of nodes creates its own scheduled runs (*occurrences*) of a periodic task. When
-the partition heals, the schedule with the higher occurrence number wins, and an older occurrence is dropped if it has
-not started.
+During a network partition, each group of nodes schedules its own runs of a periodic task. When the partition heals, the
+schedule that has reached the later run is kept. An earlier run from the other group is removed if it has not started.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from ..schema.values import JobState
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
-    """Remove each job in `jobs` that is an outdated scheduled run and has never started.
+    """Remove each job in `jobs` that is an outdated run of a periodic task and has never started.
 
-    A scheduled run is outdated if its schedule has already advanced to a later run.
+    A run is outdated if the task's schedule has already advanced to a later run.
     """
     shard = log.shard
     drop_silently(log, [job for job in jobs if is_superseded(shard, job) and is_unstarted(shard, job)])

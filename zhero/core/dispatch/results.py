@@ -1,9 +1,11 @@
 """Applies job results to this node's shards, and notifies other components when jobs finish.
 
-A result, called a *report*, comes from this node's executor or from another member. The result is applied only if this
-node currently serves the shard that the report names. The same message also states the worker's capacity, which is
-recorded in every case. When a job finishes, this module updates the counters, emits the event, and notifies waiting
-callers, broadcasts and schedules.
+A job result, called a *report*, comes from this node's executor or from another member. Each report names a shard, and
+is applied only if this node currently serves that shard. A message with reports also states how many jobs the worker
+accepts. That number is recorded even if the reports are ignored.
+
+When a job finishes, this module updates the job counters and emits `JobFinished`. It also notifies the callers that
+wait for the job, and the components for broadcast jobs and periodic tasks.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from .scheduler import Scheduler
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000
-"""How long this node keeps job results that belong to no known job, counted from when the last member joined.
+"""How long after a member has joined this node keeps the results of jobs that are not in its shards.
 
 During this time, the new member might still hand this node a shard that contains those jobs.
 """
@@ -103,11 +105,9 @@ class ReportRouter:
             self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
 
     def _is_obsolete(self, shard: Shard, job: JobId, worker: Incarnation) -> bool:
-        """Return whether `job`, which `worker` is running, is no longer assigned to that worker.
-
-        Return False for an unknown job, because the job's shard might be moving to this node.
-        """
+        """Return whether `job`, which `worker` is running, is no longer assigned to that worker."""
         record = shard.record(job)
+        # A job that was never in this shard is not obsolete: it might be in a handoff that is on its way to this node.
         return (record is None or record.worker != worker) and _is_known(shard, job)
 
     def handle_reports(self, sender: Incarnation, message: RunsFinished, now_ms: int) -> None:
@@ -137,9 +137,9 @@ class ReportRouter:
             self._dispositions.handle_reports(log, sender, reports, now_ms)
 
     def retry_early_reports(self, now_ms: int) -> None:
-        """Try again to apply the job results that arrived before this node knew their jobs.
+        """Process the job results that reached this node before the jobs themselves arrived in a shard handoff.
 
-        A result is applied if its job has arrived in the meantime, or if the wait for the job has timed out.
+        A result is processed when its job has arrived or `EARLY_REPORT_MS` has passed. The other results keep waiting.
         """
         if self._early_until_ms is None:
             return
@@ -159,7 +159,7 @@ class ReportRouter:
             self._early_until_ms = None
 
     def deadline_ms(self) -> int | None:
-        """Return the deadline for job results that arrived before their jobs, or None if there are no such results."""
+        """Return when this node stops waiting for jobs whose results arrived before the jobs themselves, or None."""
         return self._early_until_ms
 
     def handle_returned(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:

@@ -1,14 +1,16 @@
-"""The scheduler: it makes delayed jobs ready when they are due, and creates the runs of periodic tasks.
+"""The scheduler, which makes delayed jobs ready when they are due, and creates the runs of periodic tasks.
 
-A periodic task has one schedule per cluster, in the shard of the delayed queue. One `ScheduleAdvanced` entry both
-advances the schedule and enqueues the job of an *occurrence*. The job's id is a hash of the task name and the
-occurrence number, so two owners that create the same occurrence create the same job. Numbers start at the creation time
-divided by the period, and only grow.
+A periodic task has one schedule per cluster, stored in the shard of the delayed queue. One `ScheduleAdvanced` log entry
+both advances the schedule and enqueues the job for the next run.
 
-- The first occurrence is due one period after the schedule is created, or immediately with `run_on_start`.
-- An overdue schedule runs once, however many periods have passed. Nothing ever runs early.
-- With scope "all", the period counts from the dispatch of an occurrence, not from its end.
-- A changed period applies immediately, counted from the end of the last occurrence.
+Each run has a number. The numbers start at the schedule's creation time divided by the period, and only increase. A
+run's job id is a hash of the task name and the run's number. If two leaders create the same run, they therefore create
+the same job.
+
+- The first run is due one period after the schedule is created, or immediately with `run_on_start`.
+- An overdue schedule runs once, however many periods have passed. No run starts early.
+- For a broadcast task, which runs on every node, the period counts from the dispatch of a run, not from its end.
+- A changed period applies immediately, counted from the end of the last run.
 - A schedule is inactive while no member defines its task as periodic.
 
 `cron_scheduler.py` handles tasks with a cron expression.
@@ -39,15 +41,15 @@ _FAILURE_STATUSES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DIS
 
 
 class Scheduler:
-    """The component that promotes due jobs and, on the owner, advances the schedules of periodic tasks.
+    """Makes delayed jobs ready when they are due. On the elected leader, it also enqueues the runs of periodic tasks.
 
     Args:
-        last_occurrences: The highest occurrence number that this node has seen for each task. A new schedule continues
-            from there.
-        paused: The tasks for which no occurrences are created.
+        last_occurrences: For each periodic task, the highest run number that this node has seen. A new schedule
+            continues from that number.
+        paused: The tasks for which no runs are enqueued.
 
     Attributes:
-        skipped: The job ids of upcoming occurrences that will not run. The engine consumes this list.
+        skipped: The job ids of scheduled runs that were skipped. The engine reads and clears this list.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class Scheduler:
 
     @property
     def _schedules(self) -> dict[str, ScheduleState]:
-        """The schedules by task, or an empty dict if this node is not the active owner."""
+        """The schedules of the periodic tasks, by task name. Empty unless this node is acting as the elected leader."""
         log = self._shards.delayed
         return {} if log is None or log.is_frozen else log.shard.schedules
 
@@ -133,7 +135,7 @@ class Scheduler:
                 self._outbox.emit(TaskUnscheduled(old.name, reason))
 
     def process_pending(self, now_ms: int) -> None:
-        """Apply the current task definitions to schedules that were merged in from another owner."""
+        """Apply the current task definitions to the schedules that this node has received from another leader."""
         log = self._shards.delayed
         if log is not None and not log.is_frozen and log.shard.schedule_table.has_imports:
             self.handle_tasks_changed(self._specs, now_ms)
@@ -143,12 +145,13 @@ class Scheduler:
         return spec is not None and spec.is_periodic
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId | None:
-        """Restart a stopped schedule. The next occurrence is due after `delay_ms`, or after one period if that is 0.
+        """Restart the stopped schedule of a periodic task.
 
-        If an earlier occurrence is still running, the next one is due no sooner than one period after it finishes.
+        The next run is due after `delay_ms`, or after one period if `delay_ms` is 0. If an earlier run is still in
+        progress, the next run is due at least one period after the earlier run finishes.
 
         Returns:
-            The job id of the next occurrence, or None if the schedule is already active.
+            The job id of the next run, or None if the schedule is already active.
         """
         schedule = self._schedules.get(spec.name)
         if schedule is not None and not schedule.stopped:
@@ -165,7 +168,10 @@ class Scheduler:
         return occurrence_id(spec.name, number + 1)
 
     def stop(self, task: str, reason: str) -> bool:
-        """Stop the schedule of `task`, and return whether it was active. A running occurrence is not affected."""
+        """Stop scheduling the periodic task `task`. Return False if its schedule is missing or already stopped.
+
+        A run that is in progress continues.
+        """
         schedule = self._schedules.get(task)
         if schedule is None or schedule.stopped:
             return False
@@ -175,7 +181,10 @@ class Scheduler:
         return True
 
     def skip(self, job: JobId, now_ms: int) -> bool:
-        """Skip the next occurrence of a schedule if its id is `job`, and return whether it was."""
+        """Skip the upcoming run of a periodic task, given the run's job id.
+
+        Return False if `job` is not the next run of any periodic task.
+        """
         schedule = self._schedule_of(job)
         if schedule is None:
             return False
@@ -196,7 +205,10 @@ class Scheduler:
         self._outbox.emit(TaskScheduled(task, time_until(now_ms, schedule.due_at_ms)))
 
     def handle_job_finished(self, finished_job: FinishedJob, now_ms: int) -> None:
-        """Update a schedule after an occurrence has finished. Stop it if the task must not continue after errors."""
+        """Update the schedule of a periodic task after one of its runs has finished.
+
+        The schedule is stopped if the run failed and the task has `reenqueue_on_error=False`.
+        """
         task, status = finished_job.record.header.task, finished_job.outcome.status
         spec = self._specs.get(task)
         if not finished_job.number or spec is None:
@@ -207,7 +219,10 @@ class Scheduler:
             self._cron.handle_occurrence_finished(spec, finished_job.number, now_ms)
 
     def handle_clock_change(self, wall_offset_ms: int, now_ms: int) -> None:
-        """Recompute the cron schedules after the wall clock was set. It is now `wall_offset_ms` ahead of the engine."""
+        """Recompute the cron schedules after the system's wall clock has changed.
+
+        `wall_offset_ms` is the new wall clock time minus the engine clock time.
+        """
         self._cron.wall_offset_ms = wall_offset_ms
         for schedule in list(self._schedules.values()):
             spec = self._specs.get(schedule.task)
@@ -217,7 +232,10 @@ class Scheduler:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, run_schedules: bool) -> None:
-        """Make up to `DUE_MAX_COUNT` due jobs ready in each shard. If `run_schedules`, also create due occurrences."""
+        """Mark delayed jobs that are due as ready, at most `DUE_MAX_COUNT` per shard.
+
+        If `run_schedules` is true, also enqueue the runs of periodic tasks that are due.
+        """
         for log in self._shards:
             due = [] if log.is_frozen else log.shard.take_due(now_ms, DUE_MAX_COUNT)
             if due:
@@ -257,7 +275,10 @@ class Scheduler:
         return [schedule for schedule in schedules if self._next_number(schedule)]
 
     def handle_resumed(self, now_ms: int) -> None:
-        """Skip the occurrences that became due during a pause, after some tasks may have been resumed."""
+        """Skip the runs of periodic tasks that became due while those tasks were paused.
+
+        Call this when a paused task may have been resumed.
+        """
         for schedule in self._waiting_schedules():
             task, spec = schedule.task, self._specs[schedule.task]
             if schedule.due_at_ms > now_ms:
@@ -269,14 +290,17 @@ class Scheduler:
             self._emit_scheduled(task, now_ms)
 
     def _next_number(self, schedule: ScheduleState) -> int:
-        """Return the number of the next occurrence, or 0 if the task is not periodic or has no known next time."""
+        """Return the number that identifies the next run of a periodic task.
+
+        Return 0 if the task is no longer periodic, or if the time of its next run cannot be computed.
+        """
         spec = self._specs.get(schedule.task)
         if spec is None or not spec.is_periodic:
             return 0
         return self._cron.next_time(spec, schedule) if spec.cron else schedule.number + 1
 
     def _schedule_of(self, job: JobId) -> ScheduleState | None:
-        """Return the schedule whose next occurrence would have the id `job`, or None."""
+        """Return the schedule of the periodic task whose next run will have the job id `job`, or None."""
         for schedule in self._waiting_schedules():
             if occurrence_id(schedule.task, self._next_number(schedule)) == job:
                 return schedule
@@ -300,7 +324,10 @@ class Scheduler:
         ]
 
     def next_occurrences(self) -> list[JobInfo]:
-        """Describe the next occurrence of each waiting schedule as a delayed job, for listings."""
+        """Return a `JobInfo` for the next run of each periodic task, so that job listings show it as a delayed job.
+
+        Tasks that are paused, stopped or currently running are left out.
+        """
         return [self._describe_next(schedule) for schedule in self._waiting_schedules()]
 
     def next_occurrence(self, job: JobId) -> JobInfo | None:
@@ -344,4 +371,4 @@ class Scheduler:
                 raise Bug(f"periodic task {spec.name} has no schedule")
             expected = (CRON_FREQUENCY_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
             if not schedule.stopped and (schedule.frequency_ms, schedule.fixed_rate) != expected:
-                raise Bug(f"{schedule} does not match {spec}")
+                raise Bug(f"the period of schedule {schedule} differs from the period in the task definition {spec}")

@@ -1,11 +1,13 @@
 """Delays the start of assigned jobs until this node's journal has their log entries.
 
-A primary may assign a job to its only backup without waiting for that backup's ack. If the backup has a journal, the
-run waits here until the ack is sent. A job that crashes its process is then already on disk, and a job that blocks the
-event loop does not delay its own enqueue call.
+A primary may assign a new job to its only backup before that backup has acknowledged the job's log entry. If the backup
+has a journal, the job waits here until the backup has written the entry and sent the ack. This has two benefits:
 
-To other nodes, a waiting run looks like any assignment that has not started. After this process has stalled, the engine
-releases no waiting run until this node has confirmed that it is still a member.
+- If the job crashes the process, the job is already on disk.
+- If the job blocks the event loop, the ack is already sent, so the caller that enqueued the job does not wait.
+
+To other nodes, a waiting job looks like any assigned job that has not started. After this process has stalled, waiting
+jobs start only when this node has confirmed that it is still a member.
 """
 
 from __future__ import annotations
@@ -22,10 +24,11 @@ class StartGate:
     """Passes assigned jobs to the executor as soon as their log entries are in this node's journal.
 
     Args:
-        is_acked: Returns whether this node has stored a log entry of a shard, or no longer has a replica of the shard.
+        is_acked: Takes a shard id and a log index, and returns whether this node has stored that log entry. It also
+            returns True if this node no longer has a replica of the shard.
 
     Attributes:
-        waiting: A `(shard, entry index, runs)` tuple for each waiting group of runs, in order of assignment.
+        waiting: A `(shard id, log index, jobs)` tuple for each group of waiting jobs, in order of assignment.
     """
 
     def __init__(self, outbox: Outbox, is_acked: Callable[[ShardId, int], bool]) -> None:
@@ -55,11 +58,8 @@ class StartGate:
                 self._outbox.start(runs)
 
     def stop(self, job: JobId) -> None:
-        """Ask the executor to stop a job.
-
-        A job that has not been passed to the executor yet is passed to it first. The executor then reports the job as
-        stopped, without starting it.
-        """
+        """Ask the executor to stop a job, even if the job is still waiting to start."""
+        # Pass a waiting job to the executor first. The executor then reports the job as stopped, without starting it.
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]

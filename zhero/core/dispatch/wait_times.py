@@ -1,7 +1,8 @@
 """Histograms of how long jobs wait between becoming due and being assigned to a worker.
 
-The wait ends at the assignment, not when the worker reports that the job has started. For a coroutine that never
-suspends, that report arrives only with the result, so the run time would count as waiting.
+The wait is measured until the assignment, because the worker's "started" message can arrive too late. If a job's
+coroutine never suspends, the worker sends that message only after the job has finished. Measuring until that message
+would count the job's run time as waiting time.
 """
 
 from __future__ import annotations

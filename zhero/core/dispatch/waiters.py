@@ -64,7 +64,9 @@ class Waiters:
         if caller in self._job_by_caller:
             self.remove(caller)
         if len(self._job_by_caller) >= self._limits.waiters_max_count:
-            self._outbox.reply(caller, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
+            self._outbox.reply(
+                caller, Refused(Refusal.QUEUE_FULL, "too many callers are waiting for job results on this node")
+            )
             return
         self._waiters.setdefault(job, []).append((caller, cancel))
         self._job_by_caller[caller] = job
@@ -160,7 +162,7 @@ class Waiters:
         )
 
     def _member(self, member: Incarnation) -> MemberInfo:
-        """Return the details of a member, or a placeholder with only its id if the member has been forgotten."""
+        """Return the `MemberInfo` of a member. If this node no longer has it, return a placeholder with only the id."""
         found = self._member_list.find_info(member)
         return MemberInfo(member, member.node.hex()[:8], "", 0, "") if found is None else found
 
@@ -177,7 +179,7 @@ class Waiters:
             counters["dead"] += count
 
     def check(self) -> None:
-        """Check that the two maps between callers and jobs agree.
+        """Check that the job-to-callers map and the caller-to-job map list the same waiting callers.
 
         Raises:
             Bug: The maps differ, or there are too many callers.
@@ -185,6 +187,6 @@ class Waiters:
         job_by_caller = {caller: job for job, waiters in self._waiters.items() for caller, _ in waiters}
         if job_by_caller != self._job_by_caller or len(job_by_caller) > self._limits.waiters_max_count:
             raise Bug(
-                "the two maps of waiting callers disagree, or exceed `waiters_max_count`: "
-                f"by_job={len(job_by_caller)} by_caller={len(self._job_by_caller)}"
+                "the job-to-callers map and the caller-to-job map differ, or have more than `waiters_max_count` "
+                f"callers: callers_by_job={len(job_by_caller)} job_by_caller={len(self._job_by_caller)}"
             )

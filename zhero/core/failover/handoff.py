@@ -1,19 +1,21 @@
 """Handoff: a live primary (the source) moves its shard to another member (the successor).
 
-A handoff happens when a node leaves, or when two nodes meet again after a network partition. The source stops changing
-the shard (it *freezes* the shard) and sends it in chunks. A successor that already has a complete replica needs no
-chunks. The successor merges the whole shard or nothing (see `reconcile.py`), and broadcasts where the shard has moved.
-The source keeps the shard and its replicas until the successor confirms that the merge is replicated. So if either node
-dies, the other node still has all jobs.
+A handoff happens when a node leaves, or when a network partition heals. It has four steps:
 
-A large delayed queue can move to a node that is not the elected leader yet. That node builds a new shard for the queue
-in the background, one chunk per loop iteration. The node starts serving the shard only when the shard is complete, and
-can discard it until then.
+1. The source stops changing the shard (it *freezes* the shard).
+2. The source sends the shard in chunks, unless the successor already has a complete replica.
+3. The successor merges either the whole shard or nothing into its own shard (see `reconcile.py`). It then announces the
+   move to all members.
+4. The successor confirms that the merged jobs are replicated. Only then does the source drop the shard and its
+   replicas. If either node dies before that, the other node still has all jobs.
 
-During a partition, two nodes can both import the shard of a third node: a *duplicate import*. Each import is announced
-to all members, including members that join later, so at least one of the two nodes notices the duplicate. The node with
-the lower incarnation then hands off its whole shard to the other node and starts an empty shard. The merge compares job
-by job, so the origin of each job does not need to be tracked.
+A large delayed queue can move to a node that is not the elected leader yet. That node builds a new shard for the queue,
+one chunk per loop iteration. The node serves the new shard only when it is complete, and can discard it until then.
+
+During a partition, two nodes can each merge a third node's shard into their own. The code calls this a *duplicate
+import*. Each merge is announced to all members, including members that join later, so at least one of the two nodes
+notices the duplicate. The node with the lower incarnation then hands off its whole shard to the other node and starts
+an empty shard. That handoff compares the shards job by job, which removes the duplicate jobs.
 
 A node has at most two outgoing handoffs, and remembers at most `DUPLICATES_MAX_COUNT` duplicate imports.
 """
@@ -46,12 +48,15 @@ from .takeover import Takeover
 
 DUPLICATES_MAX_COUNT = 1_000
 WORKER_WAIT_MS = 1_000
-"""How long an incoming shard handoff waits for unknown workers to join the cluster.
+"""How long a node delays accepting a shard whose jobs are assigned to workers that are not in its member list.
 
-The wait applies if jobs in the shard are assigned to a worker that is not a member yet.
+The delay gives these workers time to join.
 """
 ANNOUNCED_MAX_COUNT = 100
-"""The maximum number of recent shard imports that this node announces to a new member."""
+"""The maximum number of recent shard moves (takeovers and handoffs) that this node announces to a new member.
+
+The limit applies separately to local queues and to the delayed queue.
+"""
 
 
 @dataclass(slots=True)
@@ -68,13 +73,14 @@ class _OutgoingHandoff:
 
 @dataclass(slots=True)
 class _DuplicateImport:
-    """A record that two nodes have both imported the same shard, which can happen during a network partition.
+    """A record that this node and another node have both taken over the same shard during a network partition.
 
-    This node imported the jobs into its own shard, and the other node imported them into `other_shard`.
+    This node merged the jobs into its own shard, and the other node merged them into `other_shard`. To remove the
+    duplicates, this node hands its own shard off to the other node.
 
     Attributes:
-        last_offered_to: The destination shard of this node's last attempt to resolve the conflict by a handoff. The
-            node does not try the same destination again.
+        last_offered_to: The destination shard of the last attempted handoff. This node does not try the same
+            destination twice.
     """
 
     other_shard: ShardId
@@ -86,10 +92,10 @@ class _IncomingHandoff:
     """A shard that another primary is handing off to this node.
 
     Attributes:
-        sender: The source. After a restart or a rejoin, this is not the incarnation in the shard's id.
+        sender: The node that is handing off the shard, under its current incarnation.
         chunks: The chunks received so far.
         replica: A complete local replica that is used instead of chunks.
-        clock_offset_ms: Local clock minus the source's clock.
+        clock_offset_ms: Local clock minus the sender's clock.
         log: If the incoming shard is a large delayed queue, the new local shard that is being built from it.
         merge: The merge into `log`.
         remaining_chunks: The chunks that are not yet merged into `log`.
@@ -119,13 +125,13 @@ class _IncomingHandoff:
         return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica)
 
     def records(self) -> Iterator[JobRecord]:
-        """Yield the `JobRecord` objects of the incoming shard. Queued jobs that are stored as bytes are skipped."""
+        """Yield the `JobRecord` objects of the incoming shard. Not every queued job has a `JobRecord`."""
         if self.replica is not None:
             return iter(self.replica.records.values())
         return (record for chunk in self.chunks for record in chunk.records)
 
     def start_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
-        """Begin to merge the complete shard into `target`."""
+        """Return a `ShardMerge` that merges this incoming shard into the local shard `target`."""
         known = self.chunks[-1].known_logs if self.replica is None else self.replica.lineage.known.items()
         return ShardMerge(target, shard_id, known)
 
@@ -184,7 +190,7 @@ class Handoffs:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no handoff is in progress, and no shard is known to have been imported by two nodes."""
+        """Whether no shard handoff is in progress, and none is needed to remove duplicate jobs after a partition."""
         return not (self._outgoing or self._incoming or self._complete or self._duplicates)
 
     @property
@@ -276,8 +282,8 @@ class Handoffs:
     def rename_if_moved(self, log: ShardLog) -> None:
         """Give a local shard a new id if other members wrongly believe that the shard has moved to another node.
 
-        This happens if another node took the shard over and then died or left. This node then continues to serve the
-        shard.
+        This happens if another node took the shard over and then died or left. The new id is announced to all members,
+        so that they accept this node as the shard's primary again.
         """
         old_id = log.id
         into = self._assignments.moves.resolve(old_id)
@@ -321,14 +327,17 @@ class Handoffs:
             self._complete.append((sender, message.shard_id, now_ms))
 
     def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
-        """Accept or refuse each incoming handoff whose chunks have all arrived.
+        """Accept or refuse each incoming shard handoff whose chunks have all arrived.
 
-        A handoff waits while changes to the local destination shard are suspended. A node that is leaving refuses all
-        handoffs. This method also resolves the case that two nodes have imported the same shard.
+        A handoff is postponed while the local destination shard is read-only. A node that is leaving refuses all
+        handoffs.
+
+        If this node and another node have both taken over the same shard, this method also starts the handoff that
+        removes the duplicate jobs.
 
         Args:
-            may_wait: Whether a handoff is allowed to take longer. If true, a handoff can wait for the workers of its
-                jobs to become members, and can be merged over several loop iterations.
+            may_wait: Whether a handoff may be completed in a later call. If true, a large shard is merged in several
+                steps, and this node waits for the workers of the shard's jobs to join.
         """
         complete, self._complete, self._check_at_ms = self._complete, [], None
         for sender, shard_id, since_ms in complete:
@@ -354,9 +363,9 @@ class Handoffs:
         self._resolve_duplicates(now_ms)
 
     def _has_unknown_worker(self, shard_id: ShardId) -> bool:
-        """Return whether a job in the incoming shard is assigned to a worker that this node does not know as a member.
+        """Return whether a job in the incoming shard is assigned to a worker that is not in this node's member list.
 
-        This happens just after a network partition has ended.
+        This can happen just after a network partition has ended.
         """
         incoming = self._incoming.get(shard_id)
         if incoming is None or incoming.log is not None:
@@ -369,7 +378,8 @@ class Handoffs:
     def _build_next_chunk(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> bool:
         """Merge the next chunk of a large delayed queue that is being handed off to this node.
 
-        Return True if the merge continues in a later loop iteration, and False if the handoff can be decided now.
+        Return True if the merge continues in a later loop iteration. Return False if the caller should now accept or
+        refuse the handoff.
         """
         incoming = self._incoming.get(shard_id)
         becomes_owner = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._member_list
@@ -393,16 +403,18 @@ class Handoffs:
         return self._check_at_ms
 
     def _must_break_cycle(self, log: ShardLog, sender: Incarnation) -> bool:
-        """Return whether to refuse a handoff in order to prevent a deadlock.
+        """Return whether to refuse a shard from `sender` in order to prevent a deadlock.
 
-        Nodes that hand off their shards to each other in a cycle would wait for ever. Both nodes of a two-node cycle
-        can detect the cycle. In a longer cycle, each node knows only its two neighbours, so it assumes a cycle if both
-        neighbours are leaving. A node refuses only if its incarnation is higher than the sender's. Every cycle contains
-        such a node, so every cycle is broken.
+        A node does not accept a shard while it is handing off its own. Nodes that hand off their shards to each other
+        in a cycle would therefore wait for ever, unless one of them refuses.
         """
         handoff = self._outgoing.get(log.id)
+        # A node refuses only if its incarnation is higher than the sender's. Every cycle contains such a node, so every
+        # cycle is broken.
         if handoff is None or self._member_list.local.incarnation <= sender:
             return False
+        # Both nodes of a two-node cycle can detect the cycle. In a longer cycle, each node sees only its two
+        # neighbours, so it assumes a cycle if both neighbours are leaving.
         neighbours = self._member_list.get(sender), self._member_list.get(handoff.successor)
         return handoff.successor == sender or all(member is not None and member.is_leaving for member in neighbours)
 
@@ -436,7 +448,7 @@ class Handoffs:
     def _merge(
         self, merge: ShardMerge, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
     ) -> bool:
-        """Merge the chunks of an incoming shard into `target`, and return whether that succeeded.
+        """Merge the chunks of an incoming shard into a local shard, and return whether that succeeded.
 
         If the merge fails, the handoff is refused, and the sender keeps its whole shard.
         """
@@ -457,12 +469,10 @@ class Handoffs:
     # --- duplicate imports --------------------------------------------------------------------------------------------
 
     def announce_imports(self, to: Incarnation) -> None:
-        """Inform a new member about the shards that this node has imported or has moved to other nodes.
-
-        The member can lack this information after a restart or a network partition. For example, the member might still
-        regard a former leader as the primary of the delayed queue, although that leader's shard was merged into this
-        node's shard.
-        """
+        """Notify the new member `to` of recent shard moves to and from this node."""
+        # The member can lack this information after a restart or a network partition. For example, the member might
+        # still regard a former leader as the primary of the delayed queue, although that leader's shard was merged into
+        # this node's shard.
         own, latest = self._shards.own, self._assignments.moves.resolve
         moved_shards = [moved_id for moved_id in self._assignments.moves.destinations if moved_id.name == "own"]
         imported = [
@@ -484,10 +494,10 @@ class Handoffs:
             self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
 
     def detect_duplicate(self, sender: Incarnation, message: ShardMoved) -> bool:
-        """Return whether `message` shows that this node and another node have both imported the same shard.
+        """Return whether `message` shows that this node and another node have both taken over the same shard.
 
-        If so, this method starts to resolve the conflict. The caller must then not change which workers have the jobs
-        of that shard, for now.
+        If so, this method arranges a handoff between the two nodes, which removes the duplicate jobs. The caller must
+        then not record the shard move that `message` announces.
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
         latest = self._assignments.moves.resolve(shard_id)
@@ -508,9 +518,9 @@ class Handoffs:
         return True
 
     def _resolve_duplicates(self, now_ms: int) -> None:
-        """Resolve the cases in which this node and another node have imported the same shard.
+        """Remove the duplicate jobs that exist because this node and another node have both taken over the same shard.
 
-        The node with the lower incarnation hands off its whole shard to the other node.
+        The node with the lower incarnation hands off its whole shard to the other node, which merges the two shards.
         """
         for shard_id, duplicate in list(self._duplicates.items()):
             own, into, latest = (
@@ -554,10 +564,11 @@ class Handoffs:
         self._incoming = {shard_id: item for shard_id, item in self._incoming.items() if item.sender != incarnation}
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Abandon all handoffs after this node has rejoined, because its connections to other members were reset.
+        """Abandon all shard handoffs after this node has rejoined the cluster.
 
-        The node is allowed to change the shards that it was handing off again.
+        The shards that this node was handing off become writable again.
         """
+        # The connections to other members were reset, so messages of these handoffs may have been lost.
         self._incoming.clear()
         self._complete.clear()
         outgoing, self._outgoing = self._outgoing, {}

@@ -1,15 +1,16 @@
-"""Handling of at-most-once jobs whose primary became unreachable, so that it is unknown whether they started.
+"""Handling of at-most-once jobs that an unreachable primary might have started. Such jobs are *in doubt*.
 
-Such jobs are *in doubt*.
+A primary replicates the assignment of an at-most-once job before the job starts. After a confirmed crash, the backups
+therefore know which jobs had started. But an unreachable primary may still be starting jobs on the other side of a
+network partition. The new primary gives the waiting at-most-once jobs the state DOUBTFUL and does not start them.
 
-A primary replicates the assignment of an at-most-once job before the job starts. So after a confirmed crash, the
-backups know which jobs the primary had started. A primary that only became unreachable may still be working on the
-other side of a network partition. Its waiting at-most-once jobs are taken over in the state DOUBTFUL and do not start.
-An operator can resolve them with `zhero retry` or `zhero cancel`.
+The doubt ends in one of three ways:
 
-If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that is
-missing from the handoff gets the status "lost". All these jobs get that status if the old primary returns and hands off
-nothing, because it gave its shard to another node earlier.
+- An operator runs `zhero retry` or `zhero cancel`.
+- The old primary returns and hands off its shard, which shows the state of each job (see `reconcile.py`). A job that is
+  missing from that shard gets the status "lost".
+- The old primary returns, but hands off no shard within `HANDOFF_WAIT_MS`, because it gave the shard to another node
+  earlier. All the jobs get the status "lost".
 """
 
 from __future__ import annotations
@@ -67,9 +68,9 @@ class InDoubtJobs:
         self.is_idle = True  # no returned primary is being waited for
 
     def process_pending(self, now_ms: int) -> None:
-        """Check whether any former primary that might have started at-most-once jobs has rejoined the cluster.
+        """Mark blocked at-most-once jobs as lost if their former primary has rejoined but has not reported their state.
 
-        The check runs at most once per `CHECK_INTERVAL_MS`.
+        The former primary has `HANDOFF_WAIT_MS` to report. The check runs at most once per `CHECK_INTERVAL_MS`.
         """
         logs = [log for log in self._shards if log.shard.count(JobState.DOUBTFUL)]
         if not logs:

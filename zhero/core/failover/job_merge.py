@@ -1,13 +1,14 @@
-"""The rules for a job that is unfinished in both shards of a merge.
+"""The rules for merging two copies of an unfinished job, when two shards that both contain the job are merged.
 
-- The arguments with the higher version win, so an accepted replacement is not undone.
-- For equal arguments, the progress with the higher version wins: the checkpoint, the used retries and the retry time.
-- A cancellation request on either side holds.
+- The arguments with the higher version are kept. If a user has replaced the arguments, the merge does not undo that.
+- If the arguments are equal, the progress with the higher version is kept. Progress means the checkpoint, the number of
+  retries used and the time of the next retry.
+- If either copy has a cancellation request, the merged job has one.
 
-A change always has a higher version than the changes that it followed (see `Version`). Of two changes that were made
-independently, on the two sides of a network partition, the higher version wins, and then the greater value.
+Each change gets a higher version than the previous change (see `Version`). The two sides of a network partition can
+produce equal versions. In that case the greater value is kept.
 
-A run that is in progress keeps the arguments that it started with.
+An attempt that is already running keeps the arguments with which it started.
 """
 
 from __future__ import annotations
@@ -25,10 +26,12 @@ _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
 
 
 def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress | None:
-    """Apply the arguments and due time of the other shard's `record` to the local job, if they are newer.
+    """Update a local job with the arguments and due time in `record`, if `record` is newer.
+
+    `record` is the copy of the same job in a shard that is being merged into the local shard.
 
     Returns:
-        The progress of `record` if it is newer as well. The caller adds it to its `Imported` entry.
+        The checkpoint and retry counts of `record` if the caller must apply them to the local job, or else None.
     """
     if record.params_version == NO_VERSION and record.progress_version == NO_VERSION:
         return None
@@ -54,7 +57,10 @@ def _rank(record: JobRecord) -> tuple[Version, bytes, Version, bytes, int]:
 
 
 def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:
-    """Copy the cancellation requests of the other shard's `records` to the local jobs that are assigned."""
+    """Request the cancellation of each assigned local job whose copy in `records` has a cancellation request.
+
+    `records` comes from a shard that is being merged into the local shard.
+    """
     for record in records:
         local = log.shard.record(record.job) if record.cancel_requested else None
         if local is not None and local.state in _IN_FLIGHT and not local.cancel_requested:

@@ -6,7 +6,7 @@ next-oldest members are the owner's backups. The owner changes in four cases:
 
 - The owner dies. The backup with the best replica takes over (see `takeover.py`).
 - No replica exists. The oldest member creates an empty delayed queue.
-- Two owners meet, because a partition heals or two clusters merge. The higher term wins, then the member that joined
+- There are two owners after a partition heals or clusters merge. The higher term wins, then the member that joined
   earlier, then the lower incarnation. The loser hands its shard off to the winner.
 - The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. The first responsive backup takes over. The old owner
   remains a member and keeps its running jobs. Before it changes the shard again, it asks the other members whether it
@@ -31,9 +31,9 @@ from .handoff import Handoffs
 from .takeover import Takeover
 
 CLAIM_DELAY_MS = 3_000
-"""How long the cluster must be without a leader before the oldest member takes the role with an empty delayed queue.
+"""How long the cluster must be without a leader before the oldest member makes itself the leader.
 
-If a backup has a replica of the queue, that backup takes over sooner.
+That member starts with an empty delayed queue. A backup that has a replica of the queue does not wait this long.
 """
 SUPERSEDE_AFTER_MS = 5_000
 """How long the leader's event loop must be blocked before a backup takes over the delayed queue."""
@@ -117,10 +117,12 @@ class Ownership:
         return log
 
     def become_owner(self, term: int, log: ShardLog | None = None) -> ShardLog:
-        """Make this node the leader that manages the delayed queue, if it is not yet, and return the queue's shard.
+        """Make this node the leader that manages the delayed queue, and return the queue's shard.
 
-        Call `announce_if_new` only after importing the previous leader's data. Otherwise new schedules would be created
-        before the existing ones arrive.
+        If this node is already the leader, return the existing shard.
+
+        The caller must merge the previous leader's data into the shard before it calls `announce_if_new`. That call
+        creates a new schedule for each periodic task that has none in the shard.
 
         Args:
             log: A shard from `prepare_shard` to use instead of an empty one.

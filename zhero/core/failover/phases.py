@@ -54,11 +54,12 @@ class Phase(Enum):
 
 
 P = Phase
+# These phases can follow any replica phase, because a node can receive a replica and learn of the primary's death
+# within one loop iteration.
 _TAKEOVER_PHASES = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
-"""The phases of a shard during a takeover.
+"""The phases that a shard can be in while a backup is taking it over from a dead primary.
 
-These phases can follow any phase in which the node has a replica. The reason is that a node can receive a replica and
-learn of the primary's death within one loop iteration.
+These phases can directly follow any phase in which the node has a replica of the shard.
 """
 _TAKEOVER_EXITS = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
 """The phases that a shard can enter when its takeover ends early.

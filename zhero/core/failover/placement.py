@@ -222,11 +222,10 @@ class Placement:
             self.takeover.handle_recovery_query(sender, message, now_ms)
 
     def _recall_move(self, sender: Incarnation, query: QueryAssignments) -> None:
-        """Record that the queried shard has moved here, if a local shard has absorbed it.
-
-        A node knows only the moves that were announced while it was running. The absorbed logs are handed on with a
-        shard, so they still answer the query after every node that saw the takeover has been replaced.
-        """
+        """If the shard in `query` was merged into a local shard, add that move to the table of shard moves."""
+        # The table has only the moves that were announced while this node was running. But each shard records which
+        # shards were merged into it, and that record is handed off with the shard. It still shows the move after every
+        # node that saw the takeover has been replaced.
         shard_id, moves = query.shard_id, self._assignments.moves
         log = self._shards.own if shard_id.name == "own" else self._shards.delayed
         if log is None or log.id == shard_id or shard_id in moves.destinations:
@@ -257,7 +256,7 @@ class Placement:
         return self.ownership.become_owner(shard_id.term + 1, prepared)
 
     def phases(self, *, is_recovering: bool) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield each shard that this node knows, together with the shard's failover phase on this node.
+        """Yield each shard of which this node has a copy, together with the shard's failover phase on this node.
 
         Args:
             is_recovering: Whether this node has restarted and still waits for the members that its journal lists.
@@ -291,9 +290,7 @@ class Placement:
         self._in_doubt.process_pending(now_ms)
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return which nodes are waiting for which other nodes, as (waiting node, awaited node) pairs.
-
-        There is one pair for each shard that cannot be served until another node acts.
+        """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node.
 
         A cycle in these pairs would be a deadlock.
         """

@@ -1,19 +1,19 @@
-"""The rules for merging one shard into another, in a takeover or a handoff.
+"""The rules for merging one shard (the source) into another (the target), in a takeover or a handoff.
 
-The rules apply job by job:
+The rules apply to each job separately:
 
-- A job that has finished in either shard is finished. A dead letter in either shard stays a dead letter, unless the job
-  has been retried in the other shard since.
-- An assigned job stays with its worker. If two workers hold the same job, both run it, and the primary accepts the
-  result of one.
-- A waiting at-most-once job of an unreachable primary may have started there. The job is *in doubt*, and does not start
-  until that primary returns or an operator decides.
-- A job that is unfinished on both sides takes the newer arguments and progress (`job_merge.py`).
-- A job that only the other side has is imported, unless the target has had it before (`jobs/lineage.py`).
+- A job that has finished in either shard is finished.
+- A dead letter in either shard stays a dead letter, unless the job was retried later in the other shard.
+- An assigned job stays with its worker. If two workers have the same job, both run it, and the primary accepts only one
+  result.
+- If the source's primary is unreachable, it might have started its waiting at-most-once jobs. These jobs are *in
+  doubt*. They do not start until that primary returns or an operator retries them.
+- A job that is unfinished in both shards gets the newer arguments and progress (`job_merge.py`).
+- A job that only the source has is added to the target, unless the target has already finished it (`jobs/lineage.py`).
 
 `schedule_merge.py` has the rules for schedules.
 
-Every change is appended to the log of the target shard, so its replicas follow.
+Every change is appended to the target's log, so the target's backups apply the same changes.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
             unreachable and may still be running them.
 
     Returns:
-        The number of unfinished jobs that were imported.
+        The number of unfinished jobs that were added to the local shard.
     """
     shard = log.shard
     # Decide this before any change, because the merge itself removes some jobs in order to import them again.
@@ -142,7 +142,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
 
 
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> None:
-    """Mark a local workflow step as succeeded, because the step has already succeeded in the imported shard."""
+    """Mark a local workflow step as succeeded, because it has succeeded in the shard that is being merged in."""
     assert record.outcome is not None
     if log.shard.state(record.job) in _NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
@@ -189,15 +189,16 @@ def _target_node(record: JobRecord) -> NodeId | None:
 
 
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:
-    """Return whether to ignore a failure in the imported shard, because the job might have been retried here since.
+    """Return whether to ignore a job failure that is recorded in a shard that is being merged into `shard`.
 
-    The outcome alone does not show whether the failure came before or after a local retry. But the failure has also
-    created a dead letter, which includes the attempt number and is merged separately. Jobs of broadcasts are never
-    ignored in this way, because they finish together.
+    The failure is ignored if the job might have been retried in `shard` after that failure.
     """
     record = shard.records.get(job)
+    # Failures of broadcast jobs and their child jobs are never ignored, because these jobs finish together.
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
         return False
+    # The outcome alone does not show whether the failure came before or after a local retry. But the failure has also
+    # created a dead letter, which includes the attempt number and is merged separately.
     return record.attempt > 0 and outcome.status in _FAILURES
 
 
@@ -215,9 +216,9 @@ def _is_newer_than_dead_letter(record: JobRecord, dead: JobRecord) -> bool:
 
 
 def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> None:
-    """Finish the local jobs that have already finished in the imported shard.
+    """Mark local jobs as finished because they have finished in a shard that is being merged into this one.
 
-    If such a job is a broadcast, also finish its job on each member.
+    If such a job is a broadcast, its child jobs (one per member) are marked as finished too.
     """
     outcomes: dict[JobId, Outcome] = {}
     for job in finished:
@@ -231,7 +232,11 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
 
 
 def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[JobId]) -> BroadcastRecord:
-    """Return a copy of an imported broadcast, updated with the outcomes of its jobs that finished in this shard."""
+    """Return a copy of `broadcast` that includes the outcomes of the child jobs that finished in the local shard.
+
+    `broadcast` comes from a shard that is being merged in, and has one child job per member. `live` contains the jobs
+    that are still unfinished.
+    """
     ended = list(broadcast.finished)
     for child, member in broadcast.pending:
         if child not in live:
@@ -290,10 +295,10 @@ def adopt_reported(
 
 
 def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
-    """Build a chunk from a job that a worker has reported, so that the job can be imported into a shard.
+    """Wrap a job that a worker has reported in a `Chunk`, so that the job can be added to a shard.
 
-    This is needed if the new primary does not know the job. Either the job had no replicas, or it was assigned on the
-    other side of a network partition.
+    This is needed after a failover if the new primary does not have the job. Either the job had no replicas, or it was
+    assigned on the other side of a network partition.
     """
     run = assignment.run
     record = JobRecord(
@@ -364,7 +369,7 @@ def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarna
 
 
 def pinned_members(shard: Shard) -> set[Incarnation]:
-    """Return the members for which jobs in the shard are reserved, as in a broadcast."""
+    """Return the members that have jobs reserved for them in the shard. Broadcasts create such jobs."""
     members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 

@@ -1,10 +1,10 @@
 """The query that precedes a failover: ask each member which jobs of the shard it is working on.
 
-A member that has replied ignores the old primary from then on. The member keeps its assigned jobs for the new primary.
-It stops doing so if the querying node abandons the takeover or dies.
+After a member has replied, it ignores the shard's old primary, and keeps its assigned jobs for the new primary. The
+member accepts the old primary again if the querying node abandons the takeover or dies.
 
-The query waits for each member until it replies, departs or times out. A reply that arrives after the timeout is
-handled separately. There is at most one query per shard.
+The query waits for each member until the member replies, leaves, dies or times out. A reply that arrives after the
+timeout is passed to a separate callback. There is at most one query per shard.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ class RecoveryQueries:
     def extend_after_pause(self, paused_ms: int, now_ms: int) -> None:
         """Extend the timeouts of the running queries after this process was stalled for `paused_ms`.
 
-        After a long stall, the timeouts start again from the beginning.
+        If the stall lasted at least `SLOW_MEMBER_TIMEOUT_MS`, each query gets its full timeout again.
         """
         for query in self._queries.values():
             query.started_at_ms = now_ms if paused_ms >= SLOW_MEMBER_TIMEOUT_MS else query.started_at_ms + paused_ms

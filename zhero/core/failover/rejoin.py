@@ -9,7 +9,7 @@ shard (see `recovery_query.py`). The result decides what follows:
 - A backup has more entries than the node's journal. The backup sends its replica back (see `returns.py`), and the node
   restores the shard from it and queries again.
 
-A restarted primary answers queries about its own shards, and does not wait for the shards of other nodes.
+During the check, a restarted primary still answers queries from other nodes about its own shards.
 
 The elected leader runs the same check for the delayed queue after its event loop was blocked, even though it was never
 declared dead. If no backup has taken over, the shard keeps its id and its replicas.
@@ -40,10 +40,10 @@ from .takeover import Takeover
 
 QUERY_RETRY_MS = 250
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000
-"""How long this node waits for another node that took over one of this node's shards and then restarted.
+"""How long this node waits before it announces, on behalf of another node, that the node took over its shard.
 
-The other node's journal might have lost the record of that takeover. So after this time, this node announces the
-takeover to all members.
+This applies only if the other node has restarted since the takeover. Its journal might have lost the record of the
+takeover, and the other node could then never announce the takeover itself.
 """
 
 
@@ -219,23 +219,21 @@ class Rejoin:
             self._takeover.start_waiting_import(successor, now_ms)
 
     def _durable_index(self, shard_id: ShardId) -> int:
-        """Return the index of the last log entry of a local shard that is safely stored, or 0 if there is none.
-
-        If the shard was restored from a backup's replica, return 0 until the whole shard is in the journal. The value 0
-        makes the backups keep their replicas.
-        """
+        """Return the index of the last log entry of a local shard that is safely stored, or 0 if there is none."""
         written = self._verifying[shard_id].journaled_index if shard_id in self._verifying else None
+        # If the shard was restored from a backup's replica, return 0 until the whole shard is in the journal. The value
+        # 0 makes the backups keep their replicas.
         is_written = written is None or written >= self._restored_indexes.get(shard_id, 0)
         return self.last_indexes[shard_id] if is_written else 0
 
     def claim_shard(self, sender: Incarnation, message: QueryAssignments) -> bool:
         """Return whether this restarted node keeps a shard, instead of letting `sender` take the shard over.
 
-        The node keeps a shard from before its restart if the node has every log entry that the sender has. The node
-        gives this answer even while it is still waiting for its former peers to return, because the sender does not
-        wait for those peers. Without the answer, the sender could take over with a replica that lacks entries
-        (simulation seed 7100012).
+        This node keeps the shard if it has every log entry that the sender has.
         """
+        # Answer even while this node is still waiting for its former peers to return, because the sender does not wait
+        # for those peers. Without the answer, the sender could take over with a replica that lacks entries (simulation
+        # seed 7100012).
         local, shard_id = self._member_list.local.incarnation, self._assignments.moves.resolve(message.shard_id)
         if shard_id not in self.last_indexes or shard_id.primary.boot == local.boot or sender.node == local.node:
             return False
@@ -278,7 +276,7 @@ class Rejoin:
         return ShardId(shard_id.name, self._member_list.local.incarnation, shard_id.term + (shard_id.name == "delayed"))
 
     def _forget_indexes(self, shard_id: ShardId) -> None:
-        """Forget the log indexes that this node saved in order to check whether it is still the shard's primary."""
+        """Discard the saved log indexes of a shard. They are needed only while this node checks the shard's primary."""
         self._restored_indexes.pop(shard_id, None)
         del self.last_indexes[shard_id]
 
@@ -293,9 +291,9 @@ class Rejoin:
         return destination == query.moved_into and (destination == query.shard_id or is_later)
 
     def awaited_nodes(self) -> list[NodeId]:
-        """Return the nodes that this node is waiting for.
+        """Return the restarted nodes that had taken over one of this node's shards before their restart.
 
-        Each of these nodes took over a shard of this node, and has restarted since.
+        This node cannot hand such a shard off until the other node has recovered its own shard.
         """
         return [
             successor.primary.node
@@ -304,9 +302,9 @@ class Rejoin:
         ]
 
     def _rejoining_successor(self, successor: ShardId | None) -> ShardId | None:
-        """Return the shard id `successor` if that shard's primary has rejoined with a new incarnation, or else None.
+        """Return the shard id `successor` if that shard's primary has restarted or rejoined, or else None.
 
-        `successor` is the shard that has taken over the jobs of one of this node's shards.
+        `successor` is the shard into which another node has merged one of this node's shards.
         """
         if (
             successor is None
@@ -317,17 +315,16 @@ class Rejoin:
         return successor
 
     def _should_wait_for(self, successor: ShardId, destination: ShardId) -> bool:
-        """Return whether to wait for another node that took over this node's shard and then restarted.
+        """Return whether to postpone the decision to resume or hand off a shard, because another node is not ready.
 
-        The other node merged the jobs into its shard `successor`. The wait lasts until that node has resumed
-        `successor` or handed it off. To avoid a deadlock, this node does not wait if the other node is waiting for this
-        node. That happens in two cases:
-
-        - This node is about to take over `successor`, because this node has a better replica.
-        - The two nodes took over each other's shards, and this node has the higher node id.
+        The other node merged this node's shard into its own shard `successor`, and then restarted. This node normally
+        waits until the other node serves `successor` again or has handed it off.
         """
         local = self._member_list.local.incarnation.node
         is_mutual = destination.primary.node == local
+        # To avoid a deadlock, do not wait if the other node is waiting for this node. That happens in two cases:
+        # - This node is about to take over `successor`, because this node has a better replica.
+        # - The two nodes took over each other's shards, and this node has the higher node id.
         return not (self._takeover.has_query_result(successor) or (is_mutual and local > successor.primary.node))
 
     def _wins_mutual_takeover(self, other: Incarnation) -> bool:

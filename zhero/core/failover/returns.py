@@ -1,11 +1,14 @@
 """Sending a replica back to a restarted primary whose journal has lost its last entries.
 
-After a power failure, a backup can have more entries than the primary's journal. The backup does not take the shard
-over in that case: two restarted primaries could then wait for each other's takeover for ever (seeds 900022 and
-7000283). Instead it sends its replica to the primary, which continues from it (see `rejoin.py`). The backup keeps the
-replica until then (see `takeover.py`).
+After a power failure, a backup can have more log entries than the primary's journal. The backup then sends its replica
+to the primary, and the primary restores its shard from the replica (see `rejoin.py`). The backup keeps the replica
+until the primary serves the shard again (see `takeover.py`).
 
-The primary buffers at most one replica per backup and shard, and only while it checks whether it keeps its shards.
+The backup does not take the shard over instead, because that could deadlock. Two restarted nodes that are each other's
+backups could each wait for the other's takeover (simulation seeds 900022 and 7000283).
+
+The primary buffers at most one replica per backup and shard. It discards these replicas when it has finished checking
+whether it is still the primary.
 """
 
 from __future__ import annotations

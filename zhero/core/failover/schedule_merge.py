@@ -1,16 +1,18 @@
-"""The rules for merging the schedules of one shard into another.
+"""The rules for merging two copies of a periodic task's schedule, when two shards are merged.
 
-`merge_schedules` combines two states of a task's schedule. It is commutative, associative and idempotent:
+`merge_schedules` combines the two copies. It is commutative, associative and idempotent:
 
-- The definition and the stopped flag each come from the side that changed them last. If the versions are equal, the
-  longer period wins, and so does a stop. The owner then applies the current task definition, as after a deploy.
-- The occurrence number is the higher one, and the period counts from the later of the two last occurrences.
-- A cron schedule that has had no occurrence yet does not override the other one.
-- A switch between interval and cron restarts the numbering, so the side that switched last decides everything except
-  the stopped flag.
+- The period or cron expression comes from the copy in which it changed last. In a tie, the longer period is kept.
+- The `stopped` flag comes from the copy in which it changed last. In a tie, the schedule is stopped.
+- The higher run number is kept, and the period counts from the more recent run.
+- If one copy is a cron schedule that has never run, the run number of the other copy is kept.
+- Run numbers restart when a task changes between a fixed period and a cron expression. The copy with the latest such
+  change supplies every field except `stopped`.
 
-The other functions decide which occurrence the merged schedule waits for. An unstarted occurrence of the side that is
-behind is dropped.
+After the merge, the leader applies the current task definition to the schedule.
+
+The other functions choose which job is the current run of the merged schedule. If one copy is at an earlier run than
+the other, that earlier run is removed unless it has started.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ from ..schema.versions import Version
 
 
 def merge_schedules(first: ScheduleState, second: ScheduleState) -> ScheduleState:
-    """Return the combined state of two schedules for one task. The result has no running occurrence."""
+    """Merge two copies of a periodic task's schedule, and return the result.
+
+    The `running` field of the result is always `NO_JOB`. The caller decides which job is the current run.
+    """
     numbering = max(_numbering(first), _numbering(second))
     sides = [side for side in (first, second) if _numbering(side) == numbering]
     defined = max(sides, key=lambda side: (side.definition_version, side.frequency_ms, side.fixed_rate, side.cron))
@@ -50,20 +55,28 @@ def merge_schedules(first: ScheduleState, second: ScheduleState) -> ScheduleStat
 
 
 def _numbering(schedule: ScheduleState) -> tuple[Version, bool]:
-    """Return a key that is equal for schedules whose occurrence numbers are comparable, and higher for a later one."""
+    """Return a sort key that identifies how the schedule numbers its runs.
+
+    Run numbers restart when a task changes between a fixed period and a cron expression. Two schedules have comparable
+    run numbers only if their keys are equal. The schedule that changed later has the higher key.
+    """
     return schedule.numbering_version, schedule.is_cron
 
 
 def _is_behind(schedule: ScheduleState, other: ScheduleState) -> bool:
-    """Return whether `other` has advanced past the last occurrence of `schedule`."""
+    """Return whether `other` has reached a later run of the periodic task than `schedule` has."""
     return not other.is_new and (_numbering(schedule), schedule.number) < (_numbering(other), other.number)
 
 
 def prepare_schedule_import(log: ShardLog, chunk: Chunk, new_part: Chunk, live: Container[JobId]) -> None:
-    """Set the schedules and occurrences of `new_part`, the part of `chunk` that is about to be imported.
+    """Fill in the schedules and scheduled runs of periodic tasks in `new_part`, before it is added to a local shard.
+
+    Local runs that are outdated according to `chunk`, and have not started, are removed.
 
     Args:
-        live: The unfinished jobs of `new_part`.
+        chunk: A chunk of the shard that is being merged into the local shard.
+        new_part: The part of `chunk` that the local shard does not have yet.
+        live: The unfinished jobs in `new_part`.
     """
     shard = log.shard
     overtaken = [
@@ -83,7 +96,7 @@ def prepare_schedule_import(log: ShardLog, chunk: Chunk, new_part: Chunk, live: 
 
 
 def _merge_with_local(shard: Shard, schedule: ScheduleState, live: Container[JobId]) -> ScheduleState:
-    """Return the state that a schedule will have in `shard` after the import."""
+    """Return the result of merging `schedule`, from another shard, with the same task's schedule in `shard`."""
     running = schedule.running if schedule.running in live or shard.is_live(schedule.running) else NO_JOB
     local = shard.schedules.get(schedule.task)
     if local is None:
@@ -97,7 +110,11 @@ def _merge_with_local(shard: Shard, schedule: ScheduleState, live: Container[Job
 
 
 def drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState]) -> None:
-    """Drop an imported occurrence that has not started if its schedule already has another current occurrence."""
+    """Remove the duplicate runs of periodic tasks after another shard was merged into a local shard.
+
+    `schedules` are the other shard's schedules. The current run of each is removed if that run is still queued and the
+    merged schedule has a different current run.
+    """
     shard = log.shard
     duplicates = [
         schedule.running

@@ -1,7 +1,9 @@
-"""The merge of a whole shard into a local one, chunk by chunk.
+"""The merge of a whole shard (the source) into a local shard (the target), chunk by chunk.
 
-`reconcile.py` merges each chunk. Two things can be decided only after the last one: which local jobs the other shard
-has finished long ago, and which logs the local shard has now absorbed (see `jobs/lineage.py`).
+`reconcile.py` merges each chunk. This module adds two steps after the last chunk (see `jobs/lineage.py`):
+
+- It removes the target's jobs that the source once had but no longer has, because these jobs have finished.
+- It records in the target how much of each shard's log the target now includes.
 """
 
 from __future__ import annotations
@@ -19,16 +21,19 @@ from ..schema.values import JobState
 from .reconcile import merge
 
 _REMOVABLE = (JobState.READY, JobState.DELAYED, JobState.DEAD)
-"""A job that has started here continues, and a job in doubt is resolved by `in_doubt.py`."""
+"""The states in which a merge removes a local job that has already finished in the other shard.
+
+An assigned or running job continues. `in_doubt.py` handles jobs in the state DOUBTFUL.
+"""
 
 
 class ShardMerge:
     """One merge of the shard `source` into `target`. Call `add` for every chunk, and then `finish`.
 
     Args:
-        known: The logs that the source has absorbed, each with its last known index.
-        last_index: The index up to which the chunks show the source's own log, or 0 if only `known` says so. None if
-            the chunks come from a damaged journal, so that the absence of a job means nothing.
+        known: A `(log id, last index)` pair for each shard log whose entries the source includes.
+        last_index: The index of the last entry of the source's own log. Pass 0 to take that index from `known`. Pass
+            None if the source comes from a damaged journal and might lack some of its jobs.
     """
 
     def __init__(
@@ -48,7 +53,10 @@ class ShardMerge:
             self._missing = {job: origin for job, origin in lineage.origins.items() if covers(self._known, origin)}
 
     def add(self, chunk: Chunk, now_ms: int, *, is_source_current: bool = True) -> int:
-        """Merge one chunk, and return the number of unfinished jobs that were imported. See `reconcile.merge`."""
+        """Merge one chunk into the target shard, and return the number of unfinished jobs that were added.
+
+        See `reconcile.merge` for `is_source_current`.
+        """
         if self._missing:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]):
                 self._missing.pop(job, None)
@@ -58,7 +66,11 @@ class ShardMerge:
             self._exclude_skipped(chunk)
 
     def _exclude_skipped(self, chunk: Chunk) -> None:
-        """Avoid claiming to know a job that was neither imported nor finished, as that could lose another copy."""
+        """Lower the log indexes that this merge will record, so that they exclude the jobs that the merge skipped.
+
+        A job that is covered by these indexes but is not in the shard counts as finished. A later merge would therefore
+        wrongly discard another copy of a skipped job.
+        """
         shard = self.target.shard
         present = shard.present_jobs({job: None for job, _, _ in chunk.origins})
         if len(present) < len(chunk.origins):
@@ -68,7 +80,11 @@ class ShardMerge:
                     self._known[log_id] = min(self._known[log_id], max(0, index - 1))
 
     def finish(self) -> None:
-        """Drop the local jobs that the source has finished, and record the absorbed logs, unless that is done."""
+        """Complete the merge after the last chunk. Calling this method again does nothing.
+
+        Remove the local jobs that have already finished in the source shard. Then record in the target shard which log
+        entries of other shards it now includes.
+        """
         shard = self.target.shard
         missing, self._missing = self._missing, {}
         known, self._known = self._known, {}

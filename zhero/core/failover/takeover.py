@@ -1,28 +1,33 @@
-"""Takeover: the backup with the best replica takes over the shard of a departed primary.
+"""Takeover: when a primary dies or leaves, the backup with the best replica becomes responsible for its jobs.
 
 A takeover has three steps:
 
-1. Election. The backups exchange the positions of their replicas. The longest replica wins; in a tie, the lowest
-   incarnation wins.
-2. Recovery query. The winner asks all members which jobs of the shard they hold (see `recovery_query.py`). So no job
-   that is still running starts again, and only the runs on the dead primary itself can be repeated.
-3. Import. The winner merges the replica into its own shard (see `reconcile.py`). If the replica is that of the delayed
-   queue, the winner becomes the queue's owner, with the next term. It then broadcasts `ShardMoved`, and the other
-   backups drop their replicas.
+1. Election. The backups report to each other how many log entries their replicas have. The longest replica wins. In a tie,
+   the lowest incarnation wins.
+2. Recovery query. The winner asks all members which jobs of the shard they are working on (see `recovery_query.py`).
+   Those jobs are not started again. Only the jobs that ran on the dead primary itself can run twice.
+3. Merge, called *import* in the code. The winner merges the replica into its own shard (see `reconcile.py`). If the
+   shard is the delayed queue, the winner becomes the elected leader, with the next term. The winner then sends
+   `ShardMoved` to all members, and the other backups drop their replicas.
 
-A large replica is imported one chunk per loop iteration, so that the event loop stays responsive and the first jobs
-start early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results.
-Any other operation on the two shards calls `finish_imports` first, so it never sees a partial import.
+A large replica is merged one chunk per loop iteration, so that the event loop stays responsive and the first jobs start
+early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results. An
+operation that needs the complete shard calls `finish_imports` first.
 
-A takeover is dropped if the query shows that the shard already has another primary, or if the old primary rejoins and
-resumes the shard itself (see `rejoin.py`). If the primary restarts, the backup keeps its replica until the primary
-resumes, and sends it back if it is longer than the primary's journal (see `returns.py`).
+A takeover is cancelled if the shard already has another primary, or if the old primary rejoins and resumes the shard
+(see `rejoin.py`). If the primary restarts, the backup keeps its replica until the primary resumes the shard. A replica
+that has more entries than the primary's journal is sent back to the primary (see `returns.py`).
 
-In majority mode an isolated primary may work until its quorum lease expires. So a member delays its reply while it
-still counts that primary as alive, a majority must reply, and the import waits for the lease to expire (see
-`majority.py`). An import that has started continues without a lease, but none of its jobs start.
+With `partition="majority"`, an isolated primary may keep working until its quorum lease expires (see `majority.py`).
+Three more rules then apply:
 
-There is at most one takeover per replica. A node defers its reply to at most one query per member and shard.
+- A member delays its reply to the query while it still regards the old primary as alive.
+- A majority of the members must reply.
+- The merge waits until the old primary's lease has expired.
+
+If the winner loses its own lease during the merge, the merge continues, but none of the merged jobs start.
+
+There is at most one takeover per replica. A node postpones its reply to at most one query per member and shard.
 """
 
 from __future__ import annotations
@@ -63,18 +68,19 @@ REELECTION_MS = 2_500
 RETURN_TIMEOUT_MS = 10_000
 """How long a backup waits for a restarted primary to resume its shard, before the backup retries the takeover.
 
-The backup sends its replica to the primary, but a primary that runs an earlier zhero release cannot use that replica.
-Without the timeout, the backup would wait for ever.
+The backup has sent its replica to the primary. A primary that runs an earlier zhero release cannot use the replica and
+never resumes the shard, so the wait needs a limit.
 """
 JOB_CHUNK_FACTOR = 4
 """The size of a chunk of jobs in a takeover, as a multiple of `Limits.chunk_bytes`.
 
-Importing such a chunk takes a few milliseconds.
+Merging such a chunk into the new primary's shard takes a few milliseconds.
 """
 RESULT_CHUNK_WAIT_MS = 50
-"""How long a takeover waits at most for one chunk of job results to be replicated before it imports the next chunk.
+"""The maximum pause between two chunks of job results while a takeover merges a replica into a local shard.
 
-The wait prevents other log entries from queueing up behind the results.
+The pause ends early when the previous chunk is replicated. Without the pause, new log entries would have to wait until
+all the results were replicated.
 """
 ReportHandler = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
 
@@ -91,8 +97,8 @@ class _PendingTakeover:
         elected: The other backup that won the election.
         returned_to: The restarted primary that is expected to resume the shard.
         sent_to: The restarted primary to which the replica has been sent back.
-        query_result: The finished recovery query, while the import has to wait.
-        import_at_ms: The earliest time at which the import may start.
+        query_result: The finished recovery query, kept while the merge of the replica is postponed.
+        import_at_ms: The earliest time at which the replica may be merged into a local shard.
     """
 
     since_ms: int
@@ -111,7 +117,7 @@ class _Import:
 
     Attributes:
         clock_offset_ms: Local clock minus the old primary's clock.
-        job_count: Number of unfinished jobs imported so far.
+        job_count: Number of unfinished jobs merged so far.
         awaited_index: The next chunk is merged as soon as the log entry with this index is committed. If 0, only
             `next_at_ms` applies.
         next_at_ms: The time at which the next chunk is merged at the latest.
@@ -185,10 +191,7 @@ class Takeover:
 
     @property
     def is_idle(self) -> bool:
-        """Whether this component has nothing to do.
-
-        This is the case if every replica has a live primary, no reply is postponed, and this node is not leaving.
-        """
+        """Whether no takeover is in progress or expected, no query awaits an answer, and this node is not leaving."""
         return not (self._pending or self._imports or self._deferred_queries or self.expected or self.is_closed)
 
     def contains_job(self, job: JobId) -> bool:
@@ -199,7 +202,10 @@ class Takeover:
         )
 
     def importing_shards(self) -> list[Shard]:
-        """Return the replicas that this node is importing. New jobs must not reuse the job ids in these replicas."""
+        """Return the replicas that this node is currently merging into its own shards.
+
+        New jobs must not reuse the job ids in these replicas.
+        """
         replicas = [self._replicas.get(shard_id) for shard_id in self._imports] if self._imports else ()
         return [replica.shard for replica in replicas if replica is not None]
 
@@ -213,14 +219,14 @@ class Takeover:
     def shards_without_primary(self) -> Iterator[Shard]:
         """Yield the replicas without a primary that this node must include in job listings and counts.
 
-        Only one backup reports each such shard, so that no job is counted twice. This is the backup that is importing
-        the shard. Before the import starts, it is the backup with the lowest incarnation. Jobs that are already
-        imported have been removed from the replica.
+        Only one backup yields each such shard, so that no job is counted twice.
         """
         for shard_id in dict.fromkeys((*self._pending, *self.expected)):
             replica = self._replicas.get(shard_id)
             if replica is None or shard_id.primary in self._member_list:
                 continue
+            # The backup that is merging the replica reports it. Jobs that are already merged have been removed from the
+            # replica. Before the merge starts, the backup with the lowest incarnation reports it.
             if shard_id in self._imports or self._is_reporter_for(shard_id):
                 yield replica.shard
 
@@ -369,7 +375,7 @@ class Takeover:
                 pending.elected = winner
 
     def _must_wait(self, shard_id: ShardId) -> bool:
-        """Return whether this node must delay the import of a replica, even though all members have replied."""
+        """Return whether this node must delay the last step of a takeover: merging the replica into its own shard."""
         member = self._member_list.get_by_node(shard_id.primary.node)
         if self._majority.is_enabled and member is not None and member.incarnation.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
@@ -393,7 +399,7 @@ class Takeover:
         return Phase.AGREEING if pending.elected is None else Phase.DEFERRING
 
     def blocked_nodes(self) -> list[NodeId]:
-        """Return the former primaries whose shards this node will take over, but cannot import yet."""
+        """Return the former primaries whose shards this node is taking over, if the takeover is blocked."""
         return [
             shard_id.primary.node
             for shard_id, pending in self._pending.items()
@@ -401,7 +407,7 @@ class Takeover:
         ]
 
     def _has_elected_started(self, shard_id: ShardId, pending: _PendingTakeover) -> bool:
-        """Return whether the backup that won the election for a shard has started to import the shard."""
+        """Return whether the backup that won the election for a shard has started to merge its replica."""
         return (
             shard_id in self._assignments.moves.partial
             and self._assignments.moves.resolve(shard_id).primary == pending.elected
@@ -412,7 +418,7 @@ class Takeover:
     def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
         """Continue a takeover after all members have reported which jobs of the shard they are working on.
 
-        The shard is imported now, or as soon as the old primary has certainly stopped working.
+        The replica is merged into a local shard now, or as soon as the old primary has certainly stopped working.
         """
         pending = self._pending.get(query.shard_id)
         is_majority_mode = self._majority.is_enabled
@@ -451,7 +457,10 @@ class Takeover:
             self.broadcast(ShardMoved(shard_id, shard_id))
 
     def _start_import(self, query: RecoveryQuery, now_ms: int) -> None:
-        """Start importing a replica into a local shard. A small replica is imported completely in this call."""
+        """Start merging the replica of the queried shard into a local shard.
+
+        A small replica is merged completely in this call.
+        """
         shard_id = query.shard_id
         replica = self._replicas.get(shard_id)
         if replica is None or query.moved_into is not None:
@@ -506,9 +515,10 @@ class Takeover:
             shard.remove_jobs([*shard.live(), *shard.dead])
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
-        """Return whether imported jobs will reach the backups of `log` before the announcement that the import is done.
+        """Return whether the backups of `log` will receive its newest entries without delay.
 
-        The result is False while a backup is receiving a snapshot, or is about to receive a large snapshot.
+        If so, this node can announce at once that a takeover is complete. The result is False while a backup is
+        receiving a snapshot, or is about to receive a large snapshot.
         """
         backups = [backup for incarnation, backup in log.backups.items() if incarnation in self._member_list]
         if backups:
@@ -541,9 +551,9 @@ class Takeover:
         return True
 
     def _advance_import(self, shard_import: _Import, now_ms: int) -> None:
-        """Import the next chunk of a replica.
+        """Merge the next chunk of a replica into a local shard.
 
-        After the last chunk, wait until the imported jobs are committed, and then announce the takeover to all members.
+        After the last chunk, wait until the merged jobs are committed, and then announce the takeover to all members.
         """
         if not self._merge_next_chunk(shard_import, now_ms):
             shard_import.is_fully_merged = True
@@ -572,7 +582,10 @@ class Takeover:
             self._outbox.emit(JobsInDoubt(self._member_list.name_of(shard_import.shard_id.primary), len(in_doubt)))
 
     def finish_imports(self, now_ms: int, shard_id: ShardId | None = None) -> None:
-        """Complete all running imports of replicas immediately. If `shard_id` is given, complete only that import."""
+        """Immediately merge all remaining chunks of the replicas that this node is taking over.
+
+        If `shard_id` is given, do this only for that replica.
+        """
         for source_id, shard_import in list(self._imports.items()):
             if shard_id in (None, source_id):
                 while self._merge_next_chunk(shard_import, now_ms):
@@ -580,14 +593,14 @@ class Takeover:
                 self._announce_import(shard_import)
 
     def has_query_result(self, shard_id: ShardId) -> bool:
-        """Return whether all members have replied to the query for a takeover, so that only the import remains."""
+        """Return whether this node is taking over the shard, and the members have already reported their jobs of it."""
         pending = self._pending.get(shard_id)
         return pending is not None and pending.query_result is not None
 
     def start_waiting_import(self, shard_id: ShardId, now_ms: int) -> None:
-        """Start a postponed import of the replica `shard_id`.
+        """Start the postponed merge of the replica `shard_id` into a local shard.
 
-        The import was postponed because changes to this node's destination shard were suspended.
+        The merge was postponed because the local shard was temporarily read-only.
         """
         pending = self._pending.get(shard_id)
         if pending is not None and pending.query_result is not None:
@@ -613,7 +626,7 @@ class Takeover:
 
         Args:
             assigned_by_worker: The jobs that the queried shard shows as assigned to each worker.
-            more: Whether unassigned jobs remain to be imported.
+            more: Whether unassigned jobs remain to be merged into `target`.
         """
         shard_id = query.shard_id
         moved = ShardMoved(shard_id, target.id, more)
@@ -653,15 +666,15 @@ class Takeover:
             self._outbox.send_reliable(member.incarnation, moved)
 
     def requeue_orphans(self, target: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
-        """Requeue the jobs in `target` that belong to members that have died or left.
+        """Requeue the jobs in `target` that are assigned to, or reserved for, members that have died or left.
 
-        This covers the jobs that are assigned to such a member or reserved for it. Jobs that cannot run again are
-        finished instead. If such a member sent results while the shard was suspended, these results are applied first,
-        so that finished jobs do not run again.
+        Jobs that cannot run again get a final status instead.
 
         Args:
             only_node: If given, handle only the jobs of earlier incarnations of the node with this id.
         """
+        # First apply the results that these members sent while the shard was frozen, so that finished jobs do not run
+        # again.
         buffered, target.buffered_reports = target.buffered_reports, {}
         for worker, report in buffered.values():
             if report is not None and worker not in self._member_list:  # live workers send their reports again
@@ -758,9 +771,9 @@ class Takeover:
     def _find_longer_replica(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
         """Return the id of a local replica that has newer data than the journal of the restarted primary `sender`.
 
-        Return None if there is no such replica. The replica can belong to a later incarnation of `sender` that is
-        missing from the sender's journal.
+        Return None if there is no such replica.
         """
+        # The replica can belong to a later incarnation of `sender` that is missing from the sender's journal.
         shard_id = (
             message.shard_id
             if message.shard_id in self._assignments.moves.partial
@@ -783,20 +796,19 @@ class Takeover:
     def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
         """Find the shard that now contains the jobs of `shard_id`.
 
-        Usually the move was announced. Otherwise it can be inferred, because a node resumes or hands off its old shard
-        before it starts a shard under a later incarnation. So a complete replica of the later shard replaces the
-        earlier shard, unless the replica comes from a damaged journal.
-
         Args:
-            infer: Whether to apply that rule. Pass False if the shard's own primary is asking.
+            infer: Whether to assume that a newer shard of the same node contains the jobs, if no move was announced.
+                Pass False if the query comes from the node that was the primary of `shard_id`.
 
         Returns:
             A pair. The first item is the id of the shard that was found, or None. The second item is True if that
-            shard's primary is gone and this node has a replica.
+            shard's primary is gone and this node has a replica of it.
         """
         into = None if shard_id in self._assignments.moves.partial else self._assignments.moves.resolve(shard_id)
         if not infer or into is None or (into != shard_id and into.primary in self._member_list):
             return (None if into == shard_id else into), False
+        # A node resumes or hands off its old shard before it starts a shard under a later incarnation. So a complete
+        # replica of the later shard replaces the earlier shard, unless the replica comes from a damaged journal.
         for other_id, replica in self._replicas:
             is_later = other_id == into != shard_id or _is_later(other_id, into)
             if is_later and replica.is_in_sync and replica.last_index and other_id.primary not in self._member_list:
@@ -820,10 +832,8 @@ class Takeover:
         self._queries.cancel(shard_id)
 
     def reset_after_rejoin(self) -> None:
-        """After this node has rejoined, restart all takeovers and drop the replicas whose primaries are alive.
-
-        The connections to the other members were reset, so messages may have been lost.
-        """
+        """After this node has rejoined, restart all takeovers and drop the replicas whose primaries are alive."""
+        # The connections to the other members were reset, so messages may have been lost.
         self._deferred_queries.clear()
         for pending in self._pending.values():
             pending.elected = pending.query_result = pending.returned_to = pending.sent_to = None
@@ -834,7 +844,7 @@ class Takeover:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
-        """Return the time of the next election timeout or import step, or None."""
+        """Return the next time at which a takeover has a timeout or must merge another chunk, or None."""
         earliest_ms = min(
             (shard_import.next_at_ms for shard_import in self._imports.values() if not shard_import.is_fully_merged),
             default=None,

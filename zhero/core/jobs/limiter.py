@@ -4,7 +4,7 @@ All jobs with limits are in the shard of the delayed queue, so one limiter count
 *permit* of each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary
 recounts them from the assigned jobs. A permit therefore cannot leak, even if its worker dies.
 
-Jobs with the same task, priority and partition values (the values of the `by` arguments) form a *lane*. The limiter
+Jobs with the same task, priority and values of the limits' `by` arguments wait in one queue, a *lane*. The limiter
 *admits* jobs from a lane to the ready queue only while permits are available, so a blocked job never delays other jobs.
 Lanes that need the same permits take turns.
 
@@ -125,7 +125,7 @@ class Limiter:
     def restore_order(self) -> None:
         """Make the next `process_pending` call sort the jobs that must run in strict FIFO order.
 
-        Call this after importing jobs from another shard, because an import can change their order.
+        Call this after merging another shard into this one, because the added jobs can be out of order.
         """
         self._is_out_of_order = True
 
@@ -168,8 +168,9 @@ class Limiter:
     def withdraw(self, job: JobId) -> None:
         """Remove a waiting job from the limiter's queues, because the job's arguments are about to change.
 
-        The arguments determine in which queue the job waits. The job keeps any permits that it holds for a retry.
+        The arguments determine in which queue the job waits.
         """
+        # A job that is waiting for a retry keeps the permits of its `in_order` limits.
         self._revoke_admission(job)
         lane = self._lane_of(job)
         if lane is not None and job in lane.jobs:
@@ -258,8 +259,8 @@ class Limiter:
     def apply_limiter_state(self, key: PoolKey, until_ms: int) -> None:
         """Record that the rate limit `key` allows no further job to start before `until_ms`.
 
-        This restores state that comes from a journal or from another primary. State that this limiter produced itself
-        is already known, so the call then changes nothing.
+        This restores state that comes from a journal or from another primary. The call does nothing if the limit
+        already blocks jobs until that time.
         """
         pool = self._pools.get(key)
         if pool is not None and until_ms > pool.idle_at_ms:
@@ -294,7 +295,7 @@ class Limiter:
                 uses this function.
             retrying_jobs: Returns the jobs that are waiting for a retry. Only the first `process_pending` call uses
                 this function.
-            is_inherited: Whether this shard continues from an earlier primary or process. If so, the limiter does not
+            is_inherited: Whether another primary or process served this shard before. If so, the limiter does not
                 know when the last jobs started.
         """
         self._read_param = read_param

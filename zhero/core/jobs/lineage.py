@@ -1,15 +1,17 @@
-"""The record of where each job was enqueued, and of which other shards a shard has absorbed.
+"""The data that lets a merge of two shards recognise jobs that finished long ago.
 
-A merge must distinguish a job that a shard has never had from one that it has already finished. Results and tombstones
-expire too soon for that, because a node can return with its journal days later. So each job keeps its *origin*: the log
-and the index of the entry that enqueued it. Each shard keeps, for every log that it has absorbed, the last index that
-it knows. If a job's origin is within that range and the job is no longer in the shard, the job has finished.
+A merge must distinguish a job that a shard has never had from a job that the shard has already finished. Stored results
+and tombstones expire too soon for this purpose, because a node can return with its journal days later. Two kinds of
+record are kept instead:
 
-This is an observed-remove set with a version vector in place of tombstones. It needs one number per absorbed log,
-however many jobs that log had.
+- Each job has an *origin*: the log id and the index of the log entry that enqueued the job.
+- Each shard stores one index for every log that was merged into it. The shard includes that log up to this index.
 
-A job has no origin if it was enqueued under zhero 0.2.0 or earlier, or if it is a child job or an occurrence of a
-periodic task. Only results and tombstones show that such a job has finished.
+If a shard includes a job's origin but does not contain the job, the job has finished. This design is an observed-remove
+set with a version vector in place of tombstones.
+
+Three kinds of job have no origin: jobs enqueued by zhero 0.2.0 or earlier, the child jobs of broadcasts, and the
+scheduled runs of periodic tasks. Only results and tombstones show that such a job has finished.
 """
 
 from __future__ import annotations
@@ -21,55 +23,70 @@ from ..schema.ids import JobId
 from ..schema.members import ShardId
 
 LOGS_MAX_COUNT = 4_096
-"""The number of absorbed logs that a shard remembers. The one that was absorbed first is forgotten first."""
+"""The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
 
 def log_id_of(shard_id: ShardId) -> int:
-    """Return a positive 63-bit number that identifies the entries that a primary appends under this shard id."""
+    """Return the id of a shard's log: a positive 63-bit hash of `shard_id`."""
     name, (node, boot, rejoin_count), term = shard_id
     digest = blake2b(node + f"{boot} {rejoin_count} {name} {term}".encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1 or 1
 
 
 def covers(known: Mapping[int, int], origin: int) -> bool:
-    """Return whether `known`, which maps log ids to their last known index, includes the entry `origin`."""
+    """Return whether the log entry `origin` is at or before the index that `known` lists for the entry's log.
+
+    `origin` is a log id and an entry index, packed into one integer. `known` maps log ids to indexes.
+    """
     return origin & INDEX_MASK <= known.get(origin >> INDEX_BITS, -1)
 
 
 class Lineage:
-    """The origins of a shard's jobs, and the logs that the shard has absorbed.
+    """Records which log entry enqueued each job of a shard, and which logs of other shards were merged into the shard.
 
     Attributes:
-        origins: The origin of each live job and dead letter, packed as `log_id << INDEX_BITS | index`. An integer takes
-            less memory than a tuple, and the garbage collector ignores it.
-        known: The last known index of each log. Every job that was enqueued up to that index is in the shard, or has
-            finished. A wrong claim here would lose jobs, so it is made only after a complete merge.
+        origins: For each unfinished job and dead letter, the log entry that enqueued it, packed as `log_id <<
+            INDEX_BITS | index`.
+        known: For each log id, the index up to which the shard includes that log. Every job that was enqueued up to
+            that index is in the shard or has finished.
     """
 
     __slots__ = ("known", "origins")
 
     def __init__(self) -> None:
+        # An integer takes less memory than a tuple, and the garbage collector ignores it.
         self.origins: dict[JobId, int] = {}
+        # An index that is too high would lose jobs, so a merge raises it only when the merge is complete.
         self.known: dict[int, int] = {}
 
     def finished_among(self, origins: Iterable[tuple[JobId, int, int]]) -> list[JobId]:
-        """Return those of the jobs whose origins this shard knows. Any of them that the shard lacks has finished."""
+        """Return the jobs in `origins` that this shard has had at some time.
+
+        `origins` has a `(job, log id, index)` tuple for each job, which identifies the log entry that enqueued the job.
+        A returned job that is no longer in the shard has finished.
+        """
         known = self.known
         return [job for job, log_id, index in origins if index <= known.get(log_id, -1)]
 
     def export(self, jobs: Iterable[JobId]) -> list[tuple[JobId, int, int]]:
-        """Return the job id, log id and index for each of the jobs that has an origin."""
+        """Return a `(job, log id, index)` tuple for each job, identifying the log entry that enqueued the job.
+
+        Jobs for which no such entry is recorded are left out.
+        """
         origins = self.origins
         return [(job, origins[job] >> INDEX_BITS, origins[job] & INDEX_MASK) for job in jobs if job in origins]
 
     def import_origins(self, origins: Iterable[tuple[JobId, int, int]]) -> None:
-        """Store origins in the form that `export` returns."""
+        """Record which log entry enqueued each job. `origins` contains `(job, log id, index)` tuples."""
         self.origins.update((job, log_id << INDEX_BITS | index) for job, log_id, index in origins)
 
     def absorb(self, logs: Iterable[tuple[int, int]]) -> None:
-        """Record that the shard knows each of these logs up to the given index."""
+        """Record that other shards' logs were merged into this shard.
+
+        `logs` contains a `(log id, index of the last merged entry)` pair for each log.
+        """
         known = self.known
         for log_id, index in logs:
             known[log_id] = max(index, known.get(log_id, 0))

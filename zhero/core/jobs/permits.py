@@ -23,17 +23,17 @@ PoolKey = tuple[str, bytes]
 """The key of a permit pool: the limit's name, and the encoded value of the limit's `by` argument."""
 
 SLOW_INTERVAL_US = 1_000_000
-"""The interval between job starts, in microseconds, from which a rate limit counts as slow.
+"""A rate limit counts as slow if its interval between job starts is at least this many microseconds.
 
 Only the state of slow rate limits is replicated.
 """
 _US_PER_MS = 1_000
+# Without the margin, jobs could start too close together for two reasons. Some workers receive their jobs sooner than
+# others, and the limiter catches up after a job has started late.
 _PADDED_US_PER_MS = 1_030
 """The factor that converts a rate limit's period from milliseconds to microseconds, with a safety margin of 3%.
 
 The margin makes the interval between job starts slightly longer, so that the observed rate stays within the limit.
-Without the margin, jobs could start too close together for two reasons. Some workers receive their jobs sooner than
-others, and the limiter catches up after a job has started late.
 """
 _TOLERANCE_US_PER_MS = 5
 """The tolerance of a rate limit for late starts, in microseconds per millisecond of the limit's period.
@@ -75,7 +75,7 @@ class PermitPool:
         waiting: The job queues (lanes) that wait for this pool, by task and priority, in the order of service. The dict
             has no empty values.
         lane_count: The number of job queues that use this pool.
-        next_start_us: The time before which the rate limit, or a snooze, allows no further job to start.
+        next_start_us: The time before which no job may start. A job that raises `Snooze` can also set this time.
         last_started: The job that started last, or `NO_JOB`.
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
@@ -163,7 +163,7 @@ class PermitPool:
         return -(-self.next_start_us // _US_PER_MS)
 
     def block_until(self, until_ms: int) -> None:
-        """Prevent jobs from starting before `until_ms`. The blocked time does not count towards a later burst."""
+        """Prevent jobs from starting before `until_ms`. The rate limit saves up no burst allowance during this time."""
         self.next_start_us = max(self.next_start_us, until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us)
 
     @property

@@ -119,7 +119,10 @@ class JobQueue(JobStore):
         return has_admitted
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the states of the rate limits of `jobs`, which are about to be assigned, for replication."""
+        """Return the current states of the rate limits that apply to `jobs`, so that the primary can replicate them.
+
+        Call this just before the jobs are assigned to a worker.
+        """
         return [] if self._limiter is None else self._limiter.limiter_states_of(jobs)
 
     def block_limits_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
@@ -156,7 +159,7 @@ class JobQueue(JobStore):
 
     @property
     def pinned_members(self) -> list[Incarnation]:
-        """The members for which a broadcast has queued a job. Some of these jobs might no longer be ready."""
+        """The members that have queued jobs reserved for them by a broadcast. These jobs might no longer be ready."""
         return self._ready_queues.pinned_members
 
     def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
@@ -185,10 +188,12 @@ class JobQueue(JobStore):
         return {} if self._limiter is None else self._limiter.waiting_by_work()
 
     def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
-        """Yield `(task, (ready count, paused count, limited count, age of the oldest ready job in ms))`.
+        """Yield statistics about the waiting jobs, as `(task name, values)` pairs.
 
-        A task can appear several times, and the caller combines the tuples into `MemberStats.backlog`. Cancelled jobs
-        may be counted too.
+        `values` has four items: the number of ready jobs, the number of paused jobs, the number of jobs that a limit
+        blocks, and the age of the oldest ready job in milliseconds. The numbers can include cancelled jobs.
+
+        A task can appear several times. The caller combines its values into `MemberStats.backlog`.
         """
         for (task, _), count in self._ready_queues.waiting().items():
             yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
@@ -356,10 +361,11 @@ class JobQueue(JobStore):
     def take_uncommitted(self, count: int, replica_count: int, runnable: Collection[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` ready jobs whose log entries are not committed yet, oldest first.
 
-        Only jobs that need exactly `replica_count` replicas are considered.
+        The caller must assign the jobs to a worker immediately.
 
-        The caller must assign the jobs immediately. Only ordinary jobs that were never assigned are taken. At-most-once
-        jobs, scheduled runs, broadcasts, jobs with limits and jobs for a specific member keep waiting.
+        Only jobs that need exactly `replica_count` replicas and have never been assigned are returned. These jobs are
+        never returned: at-most-once jobs, runs of periodic tasks, broadcast jobs, jobs with limits, and jobs for a
+        specific member.
         """
         # Uncommitted jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
         if (
@@ -405,13 +411,13 @@ class JobQueue(JobStore):
     # --- importing ----------------------------------------------------------------------------------------------------
 
     def import_chunk(self, chunk: Chunk) -> None:
-        """Import the jobs and other state in `chunk` from another shard, and queue the imported jobs.
+        """Add the jobs and other state in `chunk`, which comes from another shard, to this shard, and queue the jobs.
 
         Raises:
             Bug: A job in the chunk is already in this shard.
         """
         if not self._contains_none(chunk.jobs):
-            raise self._bug("an imported job is already in this shard")
+            raise self._bug("cannot add a job from another shard: the job is already in this shard")
         self._last_import_index = self.last_index
         numbers = [self.headers.intern(header).to_bytes(4) for header in chunk.headers]
         ready, delayed = chunk.ready, chunk.delayed

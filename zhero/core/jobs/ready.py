@@ -19,9 +19,9 @@ from ..schema.members import Incarnation
 from ..schema.values import Header, WorkKey
 
 LOWER_PRIORITY_EVERY = 16
-"""Every Nth dispatched job has a lower priority than the highest waiting job, so that no priority starves.
+"""How often a lower-priority job is dispatched while higher-priority jobs are waiting: once in this many jobs.
 
-This constant is N. The lower priorities take turns.
+This prevents starvation. The lower priorities take turns.
 """
 
 IsReady = Callable[[JobId], bool]
