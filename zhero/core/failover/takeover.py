@@ -2,7 +2,7 @@
 
 A takeover has three steps:
 
-1. Election. The backups report to each other how many log entries their replicas have. The longest replica wins. In a tie,
+1. Election. The backups compare how many log entries their replicas have. The longest replica wins. In a tie,
    the lowest incarnation wins.
 2. Recovery query. The winner asks all members which jobs of the shard they are working on (see `recovery_query.py`).
    Those jobs are not started again. Only the jobs that ran on the dead primary itself can run twice.
