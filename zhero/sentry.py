@@ -1,8 +1,10 @@
 """Sentry integration, which reports errors, queue spans and cron check-ins: `zhero.Node(middleware=[Sentry()])`.
 
-Each run has its own scope, so tags and breadcrumbs do not leak into the next job of a thread. The trace of a request
-travels with its jobs. Exceptions are captured where they are raised; all other failures arrive from
-`views.failure_reports`.
+Each run of a job has its own Sentry scope, so its tags and breadcrumbs do not leak into other jobs. A job continues the
+trace of the request that enqueued it.
+
+The middleware captures the exceptions that tasks raise. Other failures, such as timeouts and crashes, are reported
+through `views.failure_reports`.
 """
 
 from __future__ import annotations
@@ -287,7 +289,7 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
 
 
 def _running_schedule() -> RuntimeSchedule | None:
-    """Return the schedule (from `node.plan`) that is enqueueing a job right now, or None if no schedule is."""
+    """If the current job is the internal job of a `node.plan` schedule, return that schedule. Otherwise return None."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
@@ -309,7 +311,7 @@ def _monitor_of(job: Context) -> dict[str, object] | None:
 def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:
     """Return the fields that identify a Sentry Crons monitor in a check-in.
 
-    If Sentry supports this kind of schedule, the fields also contain the schedule, so that Sentry can create the
+    If the schedule is a cron expression or a whole number of minutes, the fields include it. Sentry can then create the
     monitor automatically.
     """
     slug = re.sub(r"[^a-z0-9_-]+", "-", name.lower()).strip("-")

@@ -18,9 +18,9 @@ CHECK_INTERVAL_MS = 5
 As a result, a timeout can fire up to this many milliseconds late.
 """
 CHECK_DELAY_MS = 2
-"""Time that an idle node waits, after it gets a job, before it computes the engine's next deadline.
+"""Delay between the arrival of a job at an idle node and the next check for timeouts.
 
-The computation is delayed so that the job reaches its worker first.
+The delay lets the node start the job first, so the check adds no latency to the job.
 """
 
 
@@ -43,9 +43,10 @@ class Alarm:
             self._reschedule(deadline_ms)
 
     def check_soon(self, now_ms: int) -> None:
-        """Make the timer fire within a few milliseconds, so that the engine's next deadline is computed again.
+        """Make the timer fire within a few milliseconds. The timer's callback then recomputes when the next timeout is
+        due.
 
-        Call this after any message or call that could have moved that deadline to an earlier time.
+        Call this after any event that could have added an earlier timeout.
         """
         if self._at_ms is None or self._at_ms > now_ms + CHECK_INTERVAL_MS:
             self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms + CHECK_DELAY_MS))

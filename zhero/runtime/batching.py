@@ -1,12 +1,11 @@
 """Merge the enqueue calls of many callers into one engine call.
 
-An enqueue call costs the engine almost as much for one job as for a hundred. So while one caller is already waiting,
-further enqueue calls are submitted as one batch if they arrive in the same loop iteration and have the same task and
-options. Each caller still gets the answer for its own job. Any other kind of call is submitted after the batches that
-precede it.
+The engine needs almost as much time for a call with one job as for a call with a hundred jobs, so batching saves time.
+Calls share a batch if they arrive in the same event loop iteration and have the same task and options. Each caller
+still gets the answer for its own job.
 
-This module does not know the task definitions, and relies on the engine's answer instead. The engine answers a
-duplicate (`unique`) job with the id of the existing job, and refuses a batch for a periodic task.
+Batching starts when one caller is already waiting for an answer. A call that cannot be batched is submitted after all
+earlier batches.
 """
 
 from __future__ import annotations
@@ -77,6 +76,8 @@ class EnqueueBatch:
 
     def set_result(self, answer: Answer) -> None:
         """Give each caller the answer for its own job."""
+        # This module has no task definitions, so it relies on the engine's answer. The engine answers a duplicate
+        # (`unique`) job with the id of the existing job, and refuses a batch for a periodic task.
         if isinstance(answer, Accepted):
             for (requested_id, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
                 if not waiter.done():
@@ -123,9 +124,10 @@ class Batcher:
         self._open: dict[Hashable, EnqueueBatch] = {}
 
     def add(self, key: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
-        """Add an enqueue call to the batch that has the same `key`. Return True if a new batch had to be started.
+        """Add an enqueue call to the batch for `key`, or start a new batch. Return True if a new batch was started.
 
-        If `in_order` is true, the call is added only to the newest batch. This keeps the calls in their original order.
+        Args:
+            in_order: If true, only the newest batch can take the call, so that the call never overtakes earlier calls.
         """
         batch = self._open.get(key)
         if batch is not None and (not in_order or batch is self.batches[-1]) and batch.try_add(call, waiter):

@@ -1,8 +1,9 @@
 """Run blocking calls in threads, so that they do not block the event loop.
 
-`asyncio.to_thread` is not suitable for opening and closing a node, for two reasons. Its threads live as long as the
-application's event loop. They also stop before the `atexit` functions run, and a program may stop its node from such a
-function.
+A node uses this module instead of `asyncio.to_thread` when it starts and stops, for two reasons:
+
+- The threads of `to_thread` stay alive after the node has stopped, until the event loop is closed.
+- `to_thread` no longer works in an `atexit` function, and a program may stop its node there.
 """
 
 from __future__ import annotations
@@ -21,9 +22,7 @@ T = TypeVar("T")
 async def in_thread(name: str, function: Callable[[], T]) -> T:
     """Run a function in a new thread, and return its result after the thread has exited.
 
-    Cancellation takes effect only after the function has returned, because the call cannot be undone and whatever it
-    opens must be closed. If no thread can be started, as during interpreter shutdown, the function blocks the loop
-    instead.
+    If the caller is cancelled, the cancellation is delayed until the function has returned.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
@@ -31,7 +30,9 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
     try:
         thread.start()
     except RuntimeError:
+        # No thread can be started, for example during interpreter shutdown. Block the event loop instead.
         return function()
+    # Delay cancellation. The function cannot be interrupted, and the caller must close whatever the function opens.
     cancelled: asyncio.CancelledError | None = None
     while not future.done():
         try:

@@ -19,7 +19,10 @@ from .batching import Batcher, EnqueueBatch, Waiter, batch_key, fail_waiter
 from .mailbox import Mailbox, ThreadCall
 
 CALLS_PER_ITERATION = 100
-"""Maximum number of calls that a caller makes before it yields to the event loop. Each batched job counts as a call."""
+"""Maximum number of engine calls in one event loop iteration before the caller must let other asyncio tasks run.
+
+A call that enqueues N jobs counts as N calls.
+"""
 
 
 class Callers:
@@ -28,15 +31,14 @@ class Callers:
     Calls are accepted between `open` and `close`.
 
     Args:
-        submit: Passes a call and its reference number to the engine, applies the effects, and schedules a driver step
-            if one is needed. Replies may arrive before `submit` returns. It is also called from within
-            `on_loop_iteration` and `on_reply`.
-        wake: Schedules a driver step, the loop callback that passes pending work to the engine.
-        abandon: Notifies the engine that the caller with this reference number has stopped waiting.
+        submit: Passes a call and the call's reference number to the engine. The reply may arrive before `submit`
+            returns.
+        wake: Schedules the event loop callback that passes pending work to the engine.
+        abandon: Notifies the engine that the caller with the given reference number has stopped waiting.
         not_running_error: Creates the error for a call that arrives before `open` or after `close`.
 
     Attributes:
-        mailbox: The entry point for calls from other threads.
+        mailbox: The queue for calls from other threads.
     """
 
     def __init__(
@@ -46,6 +48,8 @@ class Callers:
         abandon: Callable[[int], None],
         not_running_error: Callable[[], NotRunning],
     ) -> None:
+        # `submit` must also apply the engine's effects, and schedule a driver step if one is needed. It must be safe to
+        # call from within `on_loop_iteration` and `on_reply`.
         self._submit = submit
         self._wake = wake
         self._abandon = abandon
@@ -69,11 +73,9 @@ class Callers:
         self.mailbox.open()
 
     def define(self, specs: list[TaskSpec]) -> None:
-        """Record which tasks have the `unique` option, so that their enqueue calls are never batched.
-
-        A duplicate job gets the id of the existing job. If the engine answered a batch with `NOT_ACCEPTED`, the callers
-        could not learn these ids.
-        """
+        """Record which tasks have the `unique` option, so that their enqueue calls are never batched."""
+        # A duplicate job gets the id of the existing job. If the engine answered a whole batch with `NOT_ACCEPTED`, the
+        # callers could not learn these ids.
         self._unbatched_tasks = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
@@ -135,9 +137,9 @@ class Callers:
         return answer
 
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
-        """Submit a call to the engine after all earlier calls, and return the future for its answer.
+        """Submit a call to the engine, and return a future for the answer.
 
-        Cancelling the future does not withdraw the call from the engine.
+        Enqueue calls that are waiting in a batch are submitted first. Cancelling the future does not cancel the call.
         """
         self._flush_batches()
         future: asyncio.Future[Answer] = self._loop.create_future()
@@ -147,7 +149,7 @@ class Callers:
     def on_loop_iteration(self) -> None:
         """Submit the batches of enqueue calls that were collected during the previous iteration of the event loop.
 
-        Never call this from within `submit`.
+        The `submit` callback that was passed to the constructor must not call this method.
         """
         self._calls_since_yield = 0
         self._has_many_callers = False

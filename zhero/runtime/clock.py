@@ -22,11 +22,9 @@ READ_GAP_MAX_NS = 1_000_000
 
 If more time has passed, the two readings are not used to compute the offset between the clocks.
 """
+# This margin is large enough for sleeps of up to ten years.
 ROUNDING_NS = 1_000
-"""Nanoseconds that are added to each sleep time, so that the conversion to float seconds never shortens the sleep.
-
-The margin is large enough for sleeps of up to ten years.
-"""
+"""Nanoseconds that are added to each sleep time, so that floating-point rounding never makes a sleep too short."""
 
 
 def _select_steady_clock() -> Callable[[], int]:
@@ -82,16 +80,16 @@ class Clock:
         self._skipped_ns += ms * NS_PER_MS
 
     def wall_offset_ms(self) -> int | None:
-        """Return the wall clock time minus `now_ms()`, in milliseconds.
+        """Return the wall clock time minus `now_ms()`, in milliseconds. This offset is 0 until the system time is
+        changed.
 
-        Return None if the result would be inaccurate because too much time passed between reading the two clocks.
-
-        The offset is 0 until the system's wall clock is changed. `skip` does not affect the offset.
+        Return None if the process was delayed between reading the two clocks, which would make the offset inaccurate.
         """
         before_ns = self._steady_ns()
         wall_ns = self._wall_ns()
         if self._steady_ns() - before_ns > READ_GAP_MAX_NS:
             return None
+        # Adding `_skipped_ns` keeps `skip` from changing the offset.
         return (wall_ns + self._skipped_ns - self._origin_ns - before_ns) // NS_PER_MS
 
     def wall_ms(self) -> float:

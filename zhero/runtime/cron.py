@@ -2,15 +2,14 @@
 
 The `cronsim` package does the calculation. It handles daylight saving time like Debian's cron:
 
-- A job at a fixed time that the clock skips runs right after the skipped period.
-- A job at a fixed time that the clock repeats runs once.
-- An expression with `*` in its minute or hour field follows the time that really passes.
+- If the clocks go forward and skip a job's scheduled time, the job runs right after the change.
+- If the clocks go back and repeat a job's scheduled time, the job runs only once.
+- An expression with `*` in its minute or hour field keeps its usual interval during a clock change.
 
-This module adds nicknames such as `@daily`, and support for clock changes of half an hour. It allows only five fields,
-because a sixth field turns off cronsim's handling of clock changes.
+This module adds nicknames such as `@daily`, and supports clock changes of half an hour.
 
-The core stores an expression and its zone as one *cron text*, such as `0 9 * * mon-fri Europe/Berlin`. Every member
-receives that text, but only the owner of the delayed queue evaluates it.
+An expression and its time zone are stored as one string, such as `0 9 * * mon-fri Europe/Berlin`. Every node receives
+that string, but only the cluster's elected leader evaluates it.
 """
 
 from __future__ import annotations
@@ -52,11 +51,16 @@ def parse_expression(value: object) -> str:
     fields = value.lower().split()
     if fields[0].startswith("@"):
         if fields[0] not in _NICKNAMES or len(fields) > 1:
-            hint = "; to run at startup, set frequency and run_on_start" if fields[0] == "@reboot" else ""
+            hint = (
+                "; to run a task at startup, use the task options `frequency` and `run_on_start`"
+                if fields[0] == "@reboot"
+                else ""
+            )
             raise ValueError(f"unknown nickname for a cron expression; use one of {', '.join(_NICKNAMES)}{hint}")
     elif len(fields) > 5 and fields[-1][0].isalpha() and ("/" in fields[-1] or fields[-1] in ("utc", "gmt")):
         raise ValueError(f"pass the time zone as a separate option: tz={value.split()[-1]!r}")
     elif len(fields) != 5:
+        # A sixth field is refused because it turns off cronsim's handling of clock changes.
         hint = ", without seconds; for intervals under a minute, use frequency" if len(fields) == 6 else ""
         raise ValueError(
             f"a cron expression must have five fields (minute, hour, day of month, month, day of week){hint}"
@@ -169,27 +173,29 @@ def next_occurrence_ms(text: str, after_ms: int) -> int | None:
 
 
 def _next_match(fields: str, since: datetime, after: datetime) -> datetime | None:
-    """Return the first time later than `after` that matches the cron fields. The search starts at `since`.
+    """Return the first time later than `after` that matches the cron expression `fields`, or None if no time matches.
 
-    The comparison with `after` is needed when the clocks go back. A time such as 01:30 then occurs twice, and `cronsim`
-    can return the first 01:30 although that time has passed.
+    `since` is the time at which the search starts. The expression is evaluated in the time zone of `since`.
     """
     try:
         from cronsim import CronSim, CronSimError  # imported late: only cron tasks need it
     except ModuleNotFoundError:
         raise TaskInvalid(_CRONSIM_MISSING) from None
     try:
+        # When the clocks go back, a time such as 01:30 occurs twice. cronsim can return the first 01:30 although that
+        # time has passed, so each match is compared with `after`.
         return next((match for match in CronSim(fields, since) if match > after), None)
     except CronSimError as error:
         raise TaskInvalid(_add_hint(str(error))) from None
 
 
 def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime | None:
-    """Return the next time that matches the cron fields in this time zone, even if the clocks change before then.
+    """Return the first time later than `after` that matches the cron expression `fields` in the time zone `zone`.
 
-    cronsim assumes that clocks change by whole hours, which is false on Lord Howe Island. So this function gives
-    cronsim a fixed UTC offset, and restarts the search at each change of the offset.
+    The result is correct even if the zone's UTC offset changes before that time.
     """
+    # cronsim assumes that clocks change by whole hours, which is false on Lord Howe Island. So give cronsim a fixed UTC
+    # offset, and restart the search at each change of the offset.
     since, offset_at = after, after
     while True:
         offset = offset_at.astimezone(zone).utcoffset()

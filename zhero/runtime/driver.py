@@ -1,18 +1,13 @@
-"""Run an engine in a real process, with an event loop, a clock, sockets, a journal and an executor.
+"""Run a node's engine in a real process, with an event loop, a clock, sockets, a journal and an executor.
 
-Calls from this process go to the engine immediately (see `callers.py`). The executor's reports of started and finished
-jobs go to the engine in batches, once per *step*. A step is one event loop callback, which any component can request
-with `Driver.wake`.
+Calls from this process go to the engine immediately (see `callers.py`). Reports of started and finished jobs are
+collected, and go to the engine in the next *step*. A step is an event loop callback, which `Driver.wake` schedules.
 
-Batching is efficient for many jobs, but a single job would spend most of its time waiting for steps. So an idle node
-processes a call at once if the caller has to wait. An idle worker also runs the step directly, before and after its job
-(see `Executor.offer_step`). The engine's next deadline is computed afterwards (see `alarm.py`).
+Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
+is waiting. It also lets an idle worker run the step directly (see `Executor.offer_step`).
 
-The driver passes snapshots of the node's state to the heartbeat thread, which publishes them even while the event loop
-is blocked.
-
-Invariant: after each call into the engine, a step is scheduled, a worker is about to report, or the alarm will fire
-soon.
+The driver also passes snapshots of the node's state to the heartbeat thread, which publishes them even while the event
+loop is blocked.
 """
 
 from __future__ import annotations
@@ -79,17 +74,18 @@ SNAPSHOT_INTERVAL_MS = 20
 """Minimum time between updates of the node state that the heartbeat thread publishes."""
 
 LATE_MS = 50
-"""If the timer fires this many milliseconds late, the driver reads waiting heartbeats before it handles timeouts.
+"""Delay of the timeout timer from which the node assumes that its own event loop was too busy to read heartbeats.
 
-Otherwise a node with a busy event loop would suspect healthy members of being dead.
+The node then reads the waiting heartbeats before it handles timeouts, so that it does not suspect healthy members.
 """
 YIELD_MS = 1
 """Pause between two parts of a long engine operation. During the pause, the application can use the event loop."""
+# All heartbeats that arrive during the delay share one computation. Otherwise each heartbeat would wake the process
+# again, and on an idle node in a large cluster a wake-up costs more than the computation.
 HEARTBEAT_STEP_DELAY_S = 0.2
-"""Time to wait after a routine heartbeat has arrived before the engine's next deadline is computed again.
+"""Delay between receiving a routine heartbeat and recomputing when the next timeout is due.
 
-A timeout can be late by this much. Recomputing after every heartbeat would wake the process each time, and on an idle
-node in a large cluster the wake-up costs more than the computation.
+A timeout can fire late by up to this delay.
 """
 
 WALL_CHECK_INTERVAL_S = 10.0
@@ -107,12 +103,13 @@ class DriverSetup:
 
     Attributes:
         validate_client_call: Returns the validated form of a client's call, or raises `ParamsInvalid`.
-        on_event: Called on the loop with each engine event.
+        on_event: Called on the event loop with each engine event.
         on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
-        has_job_listeners: Returns whether anything besides the log consumes events about individual jobs.
-        open_journal: Opens the journal, given the current time. None means no journal.
-        is_journal_optional: Whether the journal is only a default, so that the node may run without it if it fails.
-        clock: The clock to use, or None for one that starts at the current wall time.
+        has_job_listeners: Returns whether any listener other than the log needs events about individual jobs.
+        open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
+        is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
+            the user did not explicitly ask for a journal.
+        clock: The clock to use, or None for a clock that starts at the current wall time.
     """
 
     network_config: NetworkConfig
@@ -253,9 +250,9 @@ class Driver:
         )
 
     def start_as_recovery_node(self) -> None:
-        """Start a temporary node whose only purpose is to pass the jobs of an unused journal to other members.
+        """Start a temporary node that hands the jobs in a stopped node's journal over to other members.
 
-        The node notifies its peers that it will leave soon.
+        The temporary node notifies its peers that it will leave the cluster soon.
         """
         self._engine.become_recovery_node()
         self.start([])
@@ -272,10 +269,8 @@ class Driver:
         self._step(check_deadline=True)  # so that the engine knows the executor's capacity before the first call
 
     def _open_journal(self, open_journal: Callable[[int], Journal], now_ms: int) -> Journal:
-        """Open the journal and store it in the driver, so that it is closed even if `open` is cancelled.
-
-        This method runs in a thread.
-        """
+        """Open the journal and return it. This method runs in a thread."""
+        # Store the journal here, so that it is closed later even if `open` is cancelled before this thread returns.
         self._journal = journal = open_journal(now_ms)
         return journal
 
@@ -299,11 +294,8 @@ class Driver:
         self._apply_effects(self._engine.restore(contents, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:
-        """Report a finished journal write to the engine.
-
-        This method does not schedule `_step`. For most writes, the job is already running or no caller waits for the
-        write.
-        """
+        """Notify the engine that the journal has completed all writes up to the write with the number `ticket`."""
+        # Do not schedule `_step` here. For most writes, the job is already running or no caller waits for the write.
         if self._running:
             now_ms, more = self.clock.now_ms(), self._step_handle is not None
             if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
@@ -329,9 +321,10 @@ class Driver:
     def leave(self, drain_s: float) -> asyncio.Future[Answer]:
         """Start a graceful shutdown that takes at most `drain_s` seconds. A second call replaces the deadline.
 
+        After the shutdown, the caller must still close the `AsyncExitStack` that it passed to `open`.
+
         Returns:
-            A future that resolves to a `LeaveResult` once the node has left the cluster. The caller must still close
-            the stack that it passed to `open`.
+            A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self.before_leaving()
         if self._journal is not None:
@@ -351,7 +344,7 @@ class Driver:
         dropped = self._network.dropped()
         if dropped:
             counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
-            self._log.info("· network messages dropped %s (this loses no job)", counts)
+            self._log.info("· network messages dropped (no job was lost); counts by reason: %s", counts)
 
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""
@@ -388,9 +381,10 @@ class Driver:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the node has joined the cluster, and has either resumed or handed off each shard in its journal.
+        """Whether the node has joined the cluster and finished recovering the shards in its journal.
 
-        Read this property only on the node's event loop.
+        A shard is recovered when this node has resumed it or handed it to another node. Read this property only on the
+        node's event loop.
         """
         return self._engine.is_stable
 
@@ -405,16 +399,14 @@ class Driver:
         return self._engine.members(self.clock.now_ms())
 
     def _submit(self, ref: int, call: Call) -> None:
-        """Pass a call from this process to the engine.
-
-        If the engine answers at once, follow-up work such as starting jobs is postponed, so that the caller can submit
-        more calls first. If the caller has to wait and the node was idle, the follow-up work is done immediately.
-        """
+        """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
         engine, now_ms = self._engine, self.clock.now_ms()
         if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
+        # If the caller has to wait and the node was idle, do the follow-up work (such as starting jobs) now. If the
+        # engine has already answered, postpone that work, so that the caller can submit more calls first.
         if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
             if not self._apply_effects(effects + engine.process_pending(now_ms)):
                 self._alarm.check_soon(now_ms)
@@ -460,6 +452,8 @@ class Driver:
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
+    # Invariant: after each call into the engine, a step is scheduled, a worker is about to report, or the alarm will
+    # fire soon. The engine's next deadline is computed afterwards (see `alarm.py`).
     def wake(self) -> None:
         """Schedule `_step`, which passes pending work to the engine, unless it is already scheduled."""
         if self._step_handle is None and self._running:
@@ -467,9 +461,9 @@ class Driver:
             self._is_idle = False
 
     def _step(self, *, check_deadline: bool = False) -> None:
-        """Pass the batched calls, and the reports of started and finished jobs, to the engine. Then apply its effects.
+        """Pass pending calls and job reports to the engine, and perform the I/O that the engine requests.
 
-        With `check_deadline`, also process the timeouts that are due, and set the timer for the next deadline.
+        If `check_deadline` is true, also process the timeouts that are due, and set the timer for the next timeout.
         """
         if not self._running:  # a worker may run a step after the driver has stopped
             return
@@ -550,9 +544,11 @@ class Driver:
     # --- network events -----------------------------------------------------------------------------------------------
 
     def receive(self, frame: Frame, more: bool) -> None:
-        """Handle a frame from a member or a client. Arguments from clients are validated before anything is queued.
+        """Pass a network frame from a member or a client to the engine. Task arguments from clients are validated
+        first.
 
-        `more` means that further frames follow immediately and are processed together with this one.
+        Args:
+            more: True if more frames follow immediately. The engine then processes all of these frames together.
         """
         if not self._running:
             return
@@ -648,8 +644,9 @@ class Driver:
     def _apply_effects(self, effects: list[Effect]) -> bool:
         """Perform the effects (I/O operations) that the engine has requested, in order.
 
-        Return True if one of the effects starts a job now. In that case `_step` is certain to run afterwards.
+        Return True if one of the effects starts a job now.
         """
+        # A job that starts always triggers `_step` later, so the caller does not have to set the alarm in that case.
         starts_job = False
         was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:

@@ -16,9 +16,11 @@ node closes in reverse order of opening. A shutdown has these phases:
 3. Jobs that still run are cancelled, and unanswered calls fail.
 4. The sockets, the journal and the data directory are closed.
 
-Threads cover the cases in which the task cannot run. If the loop is closed under the node, as notebooks do, the
-heartbeat thread notices and the node is closed. If the program ends without stopping the node, `program_exit` drains
-it. In a forked child the state is FORKED, and the node keeps running in the parent only.
+Three special cases are handled too:
+
+- If the node's event loop is closed while the node runs, the heartbeat thread notices this and closes the node.
+- If the program ends without stopping the node, `program_exit` shuts the node down gracefully.
+- After a fork, the node keeps running only in the parent process. Its state in the child process is FORKED.
 """
 
 from __future__ import annotations
@@ -47,11 +49,11 @@ from .driver import Driver
 T = TypeVar("T")
 
 LOOP_CHECK_INTERVAL_S = 1.0
-"""How often a thread that waits for the node checks whether the node's loop has been closed."""
+"""Interval at which a thread that waits for the node to start or stop checks whether the event loop was closed."""
 JOIN_MAX_S = 5.0
 """How long `stop` waits for the node's thread to exit. The exit can be slow if jobs have left threads running."""
 EXIT_NOTICE_AFTER_S = 2.0
-"""If a node needs longer than this to finish its jobs at program exit, it logs why the process is still running."""
+"""Time after which a node that is still finishing its jobs at program exit logs that the exit is waiting for them."""
 
 
 class NodeState(Enum):
@@ -84,12 +86,12 @@ class StartAborted(NotRunning):
 
 
 class Lifecycle:
-    """The state machine of one node. Its public methods are thread-safe; one lock guards the state.
+    """The state machine that starts and stops one node. Its public methods are thread-safe.
 
     Args:
         name: The node's name, for messages.
-        drain_s: The drain timeout if the program ends without stopping the node.
-        open_: Opens the node on the running loop and pushes its cleanup onto the given stack.
+        drain_s: The time that running jobs get to finish if the program ends without stopping the node.
+        open_: Opens the node on the running event loop, and adds cleanup callbacks to the given `AsyncExitStack`.
         on_fork: Called in a child process that was forked while the node was running.
     """
 
@@ -138,8 +140,8 @@ class Lifecycle:
                 reason = "has not been started: use `async with node:` or node.start()"
             case NodeState.FORKED:
                 reason = (
-                    "was started before this process was forked (gunicorn --preload?) and runs only in the parent: "
-                    "create and start a node in each worker, after the fork"
+                    "was started before this process was forked, for example by gunicorn --preload, and runs only in "
+                    "the parent process: create and start a node in each worker, after the fork"
                 )
             case NodeState.RUNNING:
                 reason = "is already running"
@@ -158,7 +160,9 @@ class Lifecycle:
     # --- start ----------------------------------------------------------------------------------------------------
 
     async def enter(self) -> None:
-        """Start the node on the running loop. If the call is cancelled, close whatever it has opened.
+        """Start the node on the running event loop.
+
+        If this call is cancelled, the resources that the node has opened so far are closed.
 
         Raises:
             NotRunning: The node has already been started.
@@ -181,7 +185,8 @@ class Lifecycle:
         If the node is already starting, wait until it has started.
 
         Raises:
-            NotRunning: The node is stopping or has stopped, or waiting would block the loop on which it is starting.
+            NotRunning: The node is stopping or has stopped. Also raised if the node is starting on the caller's own
+                event loop, because waiting there would deadlock.
         """
         while True:
             is_starter = self._claim_start()
@@ -229,13 +234,13 @@ class Lifecycle:
             self._fail_start(opened, error)  # the event loop could not be created
 
     def _fail_start(self, opened: Future[None], error: Exception | None = None) -> None:
-        """Reset the state to NEW after an attempt to start the node has failed.
+        """Reset the state to NEW after a failed attempt to start the node, and fail the attempt's future `opened`.
 
-        Do nothing if that attempt has already ended. Before calling this method, close everything that the attempt has
-        opened.
+        The caller must first close the resources that the attempt has opened.
         """
         with self._lock:
             if self.state is not NodeState.STARTING or self._opened is not opened:
+                # This attempt has already ended.
                 return
             closed = self._closed
             self._transition(NodeState.NEW)
@@ -329,8 +334,8 @@ class Lifecycle:
         applies.
 
         Returns:
-            A future that resolves, once the node is closed, to the number of accepted jobs that will not run. None if
-            the node has not been started in this process.
+            A future that resolves when the node is closed. Its result is the number of enqueued jobs that were lost in
+            the shutdown. If the node has not been started in this process, None is returned instead.
         """
         with self._lock:
             if self.state in (NodeState.NEW, NodeState.FORKED) or self.is_forked:
@@ -356,7 +361,7 @@ class Lifecycle:
         return max(0.0, self._drain_deadline - time.monotonic())
 
     def stop(self, timeout_s: float) -> int:
-        """Stop the node, wait until it is closed, and return the number of accepted jobs that will not run.
+        """Stop the node and wait until it is closed. Return the number of enqueued jobs that were lost in the shutdown.
 
         If this method is called on the node's own event loop, it only requests the stop and returns 0. Waiting there
         would block the shutdown.
@@ -379,7 +384,7 @@ class Lifecycle:
             self._thread.join(JOIN_MAX_S)
 
     async def wait_closed(self) -> int:
-        """Wait until the node is closed, and return the number of accepted jobs that will not run.
+        """Wait until the node is closed. Return the number of enqueued jobs that were lost in the shutdown.
 
         This method works on any event loop. Cancelling the call does not affect the node.
         """
@@ -464,7 +469,8 @@ class Lifecycle:
             closed.exception(EXIT_NOTICE_AFTER_S)
         if not closed.done():
             self._log.log_task_message(
-                logging.INFO, f"· program is exiting; waiting up to {self._drain_s:g} s for jobs node={self.name}"
+                logging.INFO,
+                f"· program is exiting; waiting up to {self._drain_s:g} s for jobs to finish; node={self.name}",
             )
             self._wait(closed)
 

@@ -138,7 +138,9 @@ class EventLogger:
             return False
         if not self._suppressed_count:
             self._log.warning(
-                "! too many cluster log lines; suppressing the rest limit=%d window_s=%d", LINES_MAX_COUNT, WINDOW_S
+                "! too many cluster log lines; suppressing the rest of this time window: max_lines=%d window_s=%d",
+                LINES_MAX_COUNT,
+                WINDOW_S,
             )
         self._suppressed_count += 1
         return True

@@ -27,16 +27,19 @@ from ..core.schema.requests import (
 
 LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 RECOVERY_WAIT_S = 15.0
-"""Maximum time for which the answer "unknown job" is delayed while orphaned journals are being recovered."""
+"""Maximum time for which a job lookup is retried while the journals of stopped nodes are being recovered.
+
+If the job has still not been found after this time, the caller gets the answer "unknown job".
+"""
 REPEAT_S = 0.2
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """A request for a job by its id that arrived while the journals of stopped nodes were being recovered.
+    """A request to find a job by its id, which is retried while the journals of stopped nodes are being recovered.
 
     Attributes:
-        is_last_try: Whether the recovery was over when the call was last repeated.
+        is_last_try: Whether the current try is the last one, because the recovery has finished or taken too long.
     """
 
     call: Call
@@ -66,10 +69,10 @@ class HeldLookups:
             self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
 
     def holds(self, caller: Hashable, answer: Answer) -> bool:
-        """Return True if the caller must not receive this answer yet.
+        """Return True if the answer to a job lookup must be withheld from the caller.
 
-        That is the case if the job was not found but could be in a journal that is being recovered. This method then
-        schedules another lookup.
+        An answer is withheld if the job was not found but could be in a journal that is being recovered. In that case,
+        this method schedules a retry of the lookup.
         """
         lookup = self.pending.get(caller)
         if lookup is None:

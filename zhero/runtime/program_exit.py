@@ -1,13 +1,12 @@
-"""Drain running nodes when the program ends, before Python shuts down what their jobs need.
+"""Shut down running nodes gracefully when the program ends, while their jobs can still use threads and pools.
 
-At exit, Python calls `threading._shutdown`, which stops the pools of `concurrent.futures` and joins non-daemon threads,
-and only then the functions of `atexit`. A `multiprocessing` child (a granian worker) calls `threading._shutdown` too,
-and then `os._exit`. No public hook runs early enough, so this module wraps that function. The order becomes:
+At exit, Python calls `threading._shutdown`, which stops the pools of `concurrent.futures`. No public hook runs before
+that call, so this module wraps the function. The program then exits in this order:
 
-    1. the threading exit hooks of other libraries run, and the main thread ends
-    2. the program's non-daemon threads end, and its pools finish their work; both may still enqueue
-    3. the nodes drain; jobs can start threads, use pools, and import `concurrent.futures` for the first time
-    4. the pools shut down, and the functions of `atexit` run
+1. The threading exit hooks of other libraries run, and the main thread ends.
+2. The program's non-daemon threads end, and its pools finish their work. Both may still enqueue jobs.
+3. The nodes finish their jobs. The jobs can still start threads, and import and use `concurrent.futures`.
+4. The pools shut down, and the `atexit` functions run.
 
 A program without a running node exits exactly as it would without this module.
 """
@@ -57,6 +56,8 @@ def register(node: RunningNode) -> None:
         from multiprocessing.util import Finalize
 
         _finalizer_pid = os.getpid()
+        # A `multiprocessing` child closes its queues and pools before it calls `threading._shutdown`. Stopping the
+        # nodes in `_shutdown` would be too late for jobs that use them.
         Finalize(None, _before_multiprocessing_exit, exitpriority=_BEFORE_ALL_FINALIZERS)
 
 
@@ -72,11 +73,7 @@ def _after_fork() -> None:
 
 
 def _before_multiprocessing_exit() -> None:
-    """In a `multiprocessing` child process, shut down the nodes before the process closes its queues and pools.
-
-    Such a process closes its queues and pools before it waits for its threads, so the usual exit hook would run too
-    late.
-    """
+    """In a `multiprocessing` child process, shut down the nodes before the process closes its queues and pools."""
     # Other threads may wait for the main thread to end, so they cannot be joined here. `_shutdown` drains after them.
     if _nodes and all(_is_pool_thread(thread) for thread in _program_threads()):
         _drain()
@@ -104,10 +101,8 @@ def _shutdown() -> None:
 
 
 def _is_pool_hook(hook: Any) -> bool:
-    """Return whether this exit hook stops the pools of `concurrent.futures`.
-
-    That hook is a `functools.partial` before Python 3.13, and a closure in later versions.
-    """
+    """Return whether `hook` is the exit hook that stops the pools of `concurrent.futures`."""
+    # That hook is a `functools.partial` before Python 3.13, and a closure in later versions.
     wrapped = [getattr(hook, "func", None), *(cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())]
     return any(getattr(function, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for function in wrapped)
 
@@ -166,15 +161,15 @@ def _is_idle_pool_thread(thread: Any) -> bool:
 
 @contextlib.contextmanager
 def _new_threads_allowed() -> Generator[None]:
-    """Allow new threads and forks after the main thread has ended. CPython 3.12.0 to 3.12.2 normally refuse them.
+    """Allow new threads and forks inside the `with` block, even though the main thread has ended.
 
-    Later releases fixed this (CPython issue 113964). On the three affected releases, the only workaround is to clear a
-    flag in the interpreter's memory. The flag's position is fixed in these releases. As a precaution, the flag is
-    cleared only if it and the neighbouring fields have the expected values.
+    Only CPython 3.12.0 to 3.12.2 refuse them at that point. On other versions, this context manager does nothing.
     """
     if sys.implementation.name != "cpython" or not (3, 12, 0) <= sys.version_info[:3] <= (3, 12, 2):
         yield
         return
+    # Later releases fixed this (CPython issue 113964). On the three affected releases, the only workaround is to clear
+    # a flag in the interpreter's memory. The flag's position is fixed in these releases.
     import ctypes
 
     class InterpreterState(ctypes.Structure):  # the start of `struct _is` in pycore_interp.h
@@ -190,6 +185,7 @@ def _new_threads_allowed() -> Generator[None]:
 
     address = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyInterpreterState_Get", ctypes.pythonapi))()
     state = InterpreterState.from_address(address)
+    # As a precaution, clear the flag only if it and the neighbouring fields have the expected values.
     if (state.id, state.initialized, state.finalizing) != (0, 1, 1):
         yield
         return
@@ -202,4 +198,6 @@ def _new_threads_allowed() -> Generator[None]:
 
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_after_fork)
+# `atexit` would run too late. In a `multiprocessing` child, such as a granian worker, it would not run at all: the
+# child calls `threading._shutdown` and then `os._exit`.
 _threading._shutdown = _shutdown

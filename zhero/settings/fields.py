@@ -162,7 +162,7 @@ def _paths(name: str, raw: object, base: Path) -> tuple[Path, ...]:
 
 
 def _as_list(raw: object, item_type: type[Any] | UnionType) -> list[Any] | None:
-    """Return `raw` as a list, putting a single value into a list of one. Return None if any item has the wrong type."""
+    """Convert a list, a tuple or a single value to a list. Return None if any item is not an `item_type`."""
     items = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
     return items if all(isinstance(item, item_type) for item in items) else None
 
@@ -176,10 +176,10 @@ def _is_reachable(endpoint: str) -> bool:
 
 
 def is_service_link(variable: str, text: str) -> bool:
-    """Return whether an environment variable is a Kubernetes service link and not a setting.
+    """Return whether Kubernetes set this environment variable to describe a service, so that it is not a zhero setting.
 
-    Kubernetes gives each container such variables for every service in its namespace. For a service named `zhero` or
-    `zhero-web`, they have the same prefix as zhero's settings.
+    For example, a Kubernetes service named `zhero` adds the variable `ZHERO_SERVICE_HOST` to every container in its
+    namespace.
     """
     if re.search(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?$", variable):
         return True

@@ -1,7 +1,7 @@
-"""Detection of test runners and debug reloaders.
+"""Detect whether this process is a test runner or the auto-reloader of a development server.
 
-These processes load the application's code, but must not join the cluster of the application that runs on the same
-machine.
+These processes load the application's code. They must not join the cluster of the real application, which may be
+running on the same machine.
 """
 
 from __future__ import annotations
@@ -47,12 +47,11 @@ def _is_unittest() -> bool:
 def _pytest_pid() -> int:
     """Return the process id of pytest, which is either this process or one of its ancestors.
 
-    On a system without /proc, return 0. All test runs of a project then share one cluster.
-
-    The pytest process does not always import zhero, so zhero cannot make it export an id. But pytest sets
-    PYTEST_VERSION only after it has started. So pytest is the nearest ancestor process that was started without that
-    variable.
+    Return 0 on a system without /proc.
     """
+    # The pytest process does not always import zhero, so zhero cannot make it export an id. But pytest sets
+    # PYTEST_VERSION only after it has started. So pytest is the nearest ancestor process that was started without that
+    # variable.
     pid = os.getpid()
     try:
         while True:
@@ -65,6 +64,7 @@ def _pytest_pid() -> int:
                 return pid
             pid = parent
     except OSError:
+        # Without /proc every test run gets the id 0, so all test runs of a project share one cluster.
         return pid if os.path.exists("/proc/self") else 0
 
 
@@ -82,15 +82,16 @@ def django_command() -> str | None:
 
 
 def is_reloader() -> bool:
-    """Return whether this process is a debug reloader, which watches files while its child process serves requests.
+    """Return whether this process is the auto-reloader of a development server, such as `manage.py runserver`.
 
-    `flask run --debug` and `manage.py runserver` work this way. Parent and child both load the application, and an
-    environment variable marks the child. `app.run(debug=True)` turns a running process into a reloader; only such a
-    process imports Werkzeug's reloader module.
+    An auto-reloader only watches source files. Its child process serves the requests.
     """
     arguments = sys.argv[1:]
+    # With `flask run --debug` and `manage.py runserver`, parent and child both load the application, and an environment
+    # variable marks the child.
     if _is_reloader_child():
         return False
+    # `app.run(debug=True)` turns a running process into a reloader. Only such a process imports this module.
     if WERKZEUG_RELOADER_MODULE in sys.modules:
         return True
     if _program_name() in DJANGO_PROGRAMS:

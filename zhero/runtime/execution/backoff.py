@@ -11,9 +11,10 @@ from ...core.lazy_dataclass import dataclass
 class Backoff:
     """The delays between retries of a failed job: exponential backoff with jitter.
 
-    Pass an instance as the `backoff` option of a task. The delay after the n-th failed try is `first_ms * factor ** (n
-    - 1)`, capped at `max_ms` and then shortened by a random fraction of up to `jitter`. The values are validated when
-    the task is defined.
+    Pass an instance as the `backoff` option of a task. The values are validated when the task is defined.
+
+    The delay after the n-th failed try is `first_ms * factor ** (n - 1)`, capped at `max_ms`. That delay is then
+    shortened by a random fraction of up to `jitter`.
 
     Example:
         @zhero.task(retries=5, backoff=zhero.Backoff(first_ms=500, factor=3, max_ms=60_000))

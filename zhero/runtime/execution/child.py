@@ -186,11 +186,7 @@ def main() -> None:
 
 
 class _Reporter:
-    """The component of a child process that sends a job's progress, checkpoints and result to the node.
-
-    A background thread sends the progress updates. As a result, the latest update reaches the node even if the job
-    never reports progress again.
-    """
+    """The component of a child process that sends a job's progress, checkpoints and result to the node."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.running: RunningJob | None = None  # the current job; reports for any other are dropped
@@ -230,6 +226,8 @@ class _Reporter:
             self._latest = progress
             if not self._has_thread:
                 self._has_thread = True
+                # Updates are rate-limited. A thread sends them, so that a delayed update reaches the node even if the
+                # job never calls this method again.
                 threading.Thread(target=self._send_progress, name="zhero-progress", daemon=True).start()
         self._has_progress.set()
 
@@ -330,11 +328,9 @@ def _run(
 
 
 def snooze_if_deleted(path: str | None) -> Raised | None:
-    """Check whether a deploy has deleted the task's file or zhero itself.
+    """Return a result that postpones the job if a deploy has deleted the file at `path` or the zhero package.
 
-    If so, return a result that postpones the job. Otherwise return None.
-
-    Call this only before the job has started.
+    Return None if both still exist. Call this only before the job has started.
     """
     for file in (path, __file__):
         if file and _is_deleted(Path(file)):

@@ -89,7 +89,7 @@ class Context:
         attempt: The number of this run, starting at 1. Every start of the job increases it.
         tries: The number of runs that count against `retries`, including this one.
         epoch: A counter that increases when another node takes over the job. It is the first part of `token`.
-        number: For a periodic task, the number of this occurrence, which increases with each one. Otherwise 0.
+        number: A number that increases with each scheduled run of a periodic task. It is 0 for other tasks.
         enqueued_at_ms: The time at which the job was enqueued, in milliseconds since the Unix epoch.
         node: The `Node` that runs the job, or None in a child process.
     """
@@ -224,10 +224,11 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
+# `RUNNING` is set only for jobs that occupy a worker slot, and a direct call occupies none.
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
 """The `Context` of a task that was called directly with `task.run()`, instead of being enqueued.
 
-Such a call uses no worker slot, so `RUNNING` is not set.
+During such a call, this variable is set instead of `RUNNING`.
 """
 PROGRESS_INTERVAL_S = 0.25
 """Minimum time between two progress updates that are sent for one running job."""
@@ -236,9 +237,10 @@ PROGRESS_INTERVAL_S = 0.25
 def pending_save() -> concurrent.futures.Future[str]:
     """Return a new future that will receive the reply to a request to save a checkpoint.
 
-    The future cannot be cancelled, because the reply arrives even if the job stops waiting for it.
+    The future cannot be cancelled.
     """
     future: concurrent.futures.Future[str] = concurrent.futures.Future()
+    # The reply arrives even if the job stops waiting, and setting the result of a cancelled future would raise.
     future.set_running_or_notify_cancel()
     return future
 

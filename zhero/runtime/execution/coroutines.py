@@ -1,11 +1,10 @@
-"""Run coroutine jobs on the event loop, each in its own context but inside the worker's asyncio task.
+"""Run coroutine jobs on the event loop, without creating an asyncio task for each job.
 
-An asyncio task per job would cost more than all the other work for that job. So this module drives each coroutine by
-hand: every step goes through `Context.run`, and whatever the coroutine yields is passed to the enclosing task. All of
-asyncio works in task code, context variables that a job sets end with the job, and the runner always knows which job
-occupies the loop.
+Creating an asyncio task would take longer than all of zhero's other work for a job. Instead, this module advances each
+coroutine itself, inside the asyncio task of a worker. Task code can still use all of asyncio. Each job has its own
+`contextvars` context, so jobs do not see each other's context variables.
 
-Most coroutines never suspend, so `start` completes them in a plain call. The others continue in `resume`.
+`start` runs a coroutine until it first suspends, and most coroutines finish there. `resume` continues the others.
 """
 
 from __future__ import annotations
@@ -83,6 +82,8 @@ class CoroutineRunner:
         `current_run`.
         """
         coroutine, context, yielded = suspended.coroutine, suspended.context, suspended.yielded
+        # Pass whatever the coroutine yields to the enclosing asyncio task. Setting `current_run` around each step shows
+        # which job occupies the event loop.
         while True:
             step: Callable[[Any], Any] = coroutine.send
             argument: Any = None
@@ -107,20 +108,22 @@ class CoroutineRunner:
 def _first_step(
     running: RunningJob, call: Callable[[dict[str, Any]], Any], values: dict[str, Any]
 ) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """Call the task and run it until it first suspends. Call this inside the job's context.
+    """Call the task function and run its coroutine until the coroutine first suspends or returns.
+
+    Call this function inside the job's `contextvars` context.
 
     Returns:
-        The coroutine and the value that it yielded, or None and the task's return value.
+        `(coroutine, yielded value)` if the coroutine has suspended, or `(None, return value)` if it has returned.
     """
     RUNNING.set(running)
     return _start_awaitable(call(values))
 
 
 def _start_awaitable(result: Any) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """Run the awaitable that a task returned until it first suspends.
+    """Run the awaitable that a task function returned, until the awaitable first suspends or returns.
 
     Returns:
-        The coroutine and the value that it yielded, or None and the task's return value.
+        `(coroutine, yielded value)` if the awaitable has suspended, or `(None, return value)` if it has returned.
     """
     if type(result) is not types.CoroutineType:
         if not hasattr(result, "__await__"):  # a decorator has awaited it already

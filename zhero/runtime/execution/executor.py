@@ -1,20 +1,13 @@
 """Run jobs on the event loop, in threads or in child processes, with a fixed limit on concurrency.
 
-A *run* is one attempt to execute a job. Here a *worker* is a coroutine that holds one concurrency slot (see `slots.py`)
-and executes queued runs one at a time. Creating an asyncio task, queue or timeout for each job would cost more than all
-the other work for that job. Each job runs in a new copy of the context in which the executor was opened.
+A *run* is one attempt to execute a job. In this module, a *worker* is a coroutine that holds one concurrency slot (see
+`slots.py`) and executes queued runs one at a time. Each job runs in a new copy of the executor's `contextvars` context.
 
-To stop a run early, the executor cancels the worker's asyncio task and records the reason in `RunningJob.stop`.
-Depending on the mode, this cancels the coroutine, kills the child process or abandons the thread.
+To stop a run early, the executor cancels the worker's asyncio task. Depending on where the job runs, this cancels the
+job's coroutine, kills its child process, or stops waiting for its thread. `RunningJob.stop` records the reason.
 
-The executor collects reports for the driver in `started` and `finished`, and calls `wake` when it adds the first
-report. Every submitted run is reported as finished exactly once, unless `close` ends the run.
-
-When nothing else is running, a worker calls the driver's step (see `driver.py`) directly, before a job (`offer_step`)
-and after it. That halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is about
-to call the step, or calls `wake` if it exits first.
-
-The overhead is 2.0 us for a job that does nothing, and 2.5 us with two arguments, on the idle reference machine.
+The executor reports jobs to the driver through the lists `started` and `finished`. Every submitted run is reported as
+finished exactly once, unless the executor is closed first.
 """
 
 from __future__ import annotations
@@ -61,7 +54,7 @@ PREFETCH_PER_WORKER = 32
 """Number of jobs that are requested in advance for each worker slot while jobs are short."""
 PREFETCH_PER_WORKER_MAX = 128
 PREFETCH_TARGET_S = 0.004
-"""Approximate number of seconds of work that the executor prefetches for each worker slot, to save round trips."""
+"""Approximate amount of work, in seconds of run time, that a node fetches in advance for each worker slot."""
 BURST_S = 0.001
 """Maximum time that a worker runs coroutine jobs without a break. The worker then yields to the event loop."""
 RUN_TIME_MARGIN = 1.5
@@ -120,11 +113,14 @@ class _ActiveRun(SlotHolder):
 class Executor:
     """The component that runs task code. Call its methods on the event loop, unless their docstrings say otherwise.
 
+    The executor collects a *report* whenever a job starts or finishes. The driver fetches these reports.
+
     Args:
         workers: The maximum number of jobs that run at once.
         handlers: The handler for each task name. A handler is looked up whenever a job starts.
-        wake: Called when a job has started or finished. It is not called again until the driver has taken the reports.
-        step_driver: Makes the driver take the reports immediately. It may submit new jobs. Defaults to `wake`.
+        wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
+        step_driver: Makes the driver fetch the reports immediately. The driver may submit new jobs during this call.
+            Defaults to `wake`.
         node: The value of `zhero.current().node` in jobs.
         rng: The random generator for the jitter of retry delays.
         result_max_bytes: The size limit of an encoded result.
@@ -142,6 +138,9 @@ class Executor:
         result_max_bytes: int = MIB,
         step_driver: Callable[[], None] | None = None,
     ) -> None:
+        # When nothing else is running, a worker calls the driver's step directly, before a job (`offer_step`) and after
+        # the job. That halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is
+        # about to call the step, or calls `wake` if it exits first.
         self.owes_step = False
         self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
         self._drain_s = 0.0
@@ -226,9 +225,9 @@ class Executor:
             await asyncio.wait(self._resume_tasks)
 
     def _enable_force_close(self) -> None:
-        """Prepare to close by force the coroutines that have ignored their cancellation.
+        """Make the next cancellation close a job's coroutine by force, and log which jobs are still running.
 
-        These coroutines are closed when they are cancelled the next time.
+        This is the last resort for jobs that ignore `CancelledError`.
         """
         self._log.warning("force-closing jobs that ignore cancellation: %s", self._describe_active_jobs())
         self._coroutines.force_close = True
@@ -271,9 +270,9 @@ class Executor:
         return fitting
 
     def offer_step(self) -> bool:
-        """Wake an idle worker and let it call the driver directly, so that a newly enqueued job starts sooner.
+        """Wake an idle worker, which fetches newly enqueued jobs from the driver and starts them without further delay.
 
-        Return False if the executor is busy or has no idle worker.
+        Return False, and do nothing, if the executor is busy or has no idle worker.
         """
         if self._active or self._queue or not (self._slots.parked and self._slots.free):
             return False
@@ -289,11 +288,11 @@ class Executor:
         self._queue.clear()
 
     def cancel(self, job: JobId) -> bool:
-        """Cancel a running or queued job. The job is then reported as finished, like any other job.
+        """Cancel a running or queued job. The job is later reported as finished.
 
         Returns:
-            False if the job runs in a thread, which can only be asked to stop. The outcome then depends on what the
-            task function returns or raises.
+            False if the job runs in a thread and cannot be interrupted, and True otherwise. Such a job is only asked to
+            stop, and it can still succeed.
         """
         active = self._active.get(job)
         if active is None:
@@ -332,8 +331,8 @@ class Executor:
         elif active.handler.mode == "thread":
             self._log.warning(
                 "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"
-                " node while it still runs here, which can exceed its limits. Increase `drain_timeout` to let such "
-                "jobs finish",
+                " node while it still runs here, and the two runs could exceed the task's concurrency limit. "
+                "Increase `drain_timeout` to let such jobs finish",
                 _describe_job(active.run),
             )
             return False
@@ -436,9 +435,10 @@ class Executor:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any job is queued, is running or has yet to be reported.
+        """Whether any job is queued or running, or the driver has not yet fetched a report of a started or finished
+        job.
 
-        Jobs that wait for other jobs do not count.
+        A job that is waiting for another job's result does not count as running.
         """
         return bool(self._queue or self.started or self.finished) or len(self._active) > self._slots.waiting_count
 
@@ -481,6 +481,9 @@ class Executor:
         if isinstance(error, Exception):  # a bug in zhero; the loop has already seen any other BaseException
             self._loop.call_exception_handler({"message": "a worker failed", "exception": error, "task": task})
 
+    # Workers are reused, because creating an asyncio task, queue or timeout for each job would cost more than all the
+    # other work for that job. The overhead is 2.0 us for a job that does nothing, and 2.5 us with two arguments, on the
+    # idle reference machine.
     async def _work(self) -> None:
         worker = asyncio.current_task()
         assert isinstance(worker, WorkerTask)
@@ -652,10 +655,8 @@ class Executor:
         self._wake_once()
 
     def _is_cancelled_with_loop(self, result: CallResult) -> bool:
-        """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown.
-
-        This check is needed because a job can receive that cancellation before the node has begun to stop.
-        """
+        """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown."""
+        # A job can receive that cancellation before the node has begun to stop, so `interrupted` is not yet set.
         is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
@@ -689,7 +690,7 @@ class Executor:
     def _cancel_worker(self, active: _ActiveRun) -> float:
         """Cancel the worker coroutine that executes a job.
 
-        Return the `time.monotonic` time for the next attempt to cancel, in case the job is still running then.
+        Return the `time.monotonic` time at which to repeat the cancellation if the job is still running.
         """
         active.worker.cancel()
         active.deadline = time.monotonic() + CANCEL_RETRY_S
@@ -703,8 +704,7 @@ class Executor:
     def waiting(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that frees the current job's worker slot while the job waits for another job.
 
-        Outside a job, the context manager does nothing. If several asyncio tasks of one job wait at once, the job takes
-        a slot again when the last of those tasks has finished waiting.
+        Outside a job, the context manager does nothing.
         """
         active = self._current_run()
         return nullcontext() if active is None else self._without_slot(active)
@@ -715,6 +715,8 @@ class Executor:
         try:
             yield
         finally:
+            # If several asyncio tasks of one job wait at once, the job takes a slot when the last of them stops
+            # waiting.
             await self._slots.end_wait(active)
 
     @contextmanager
@@ -725,7 +727,9 @@ class Executor:
             RuntimeError: This method was called in the event loop's thread, where blocking would deadlock.
         """
         if threading.get_ident() == self._thread_id and self._loop.is_running():
-            raise RuntimeError("waiting for a result synchronously would block the event loop: await instead")
+            raise RuntimeError(
+                "waiting for a result synchronously would block the event loop: await the result instead"
+            )
         active = self._current_run()
         if active is None:
             yield
@@ -739,7 +743,7 @@ class Executor:
     def _wait_for_slot(self, active: SlotHolder) -> None:
         """Block the calling thread until the thread's job has a worker slot again.
 
-        If the executor has already given up on the job, return without a slot.
+        Return without a slot if the job has been asked to stop or the executor is closing.
         """
         resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it

@@ -14,7 +14,7 @@ from ...core.schema.values import (
 from ...errors import Signal
 
 TRACEBACK_MAX_BYTES = 16 * 1024
-"""Maximum size of a traceback. A longer traceback loses its beginning, because the end shows the error."""
+"""Maximum size of a stored traceback. Only the end of a longer traceback is kept, because the end shows the error."""
 MESSAGE_MAX_LENGTH = 4 * 1024
 """Maximum length of an exception message, in characters. A longer message is cut off at the end."""
 

@@ -1,6 +1,7 @@
 """Detect gevent and eventlet, which replace threads with greenlets that share one real thread.
 
-A node blocks on its sockets in a background thread. As a greenlet, that would block all other greenlets forever.
+A node cannot run with them. Its background thread makes blocking socket calls, and in a greenlet such a call would
+block all other greenlets forever.
 """
 
 from __future__ import annotations

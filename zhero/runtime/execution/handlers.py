@@ -1,7 +1,6 @@
 """The executor's view of a task: what to call, where to run it, and what to do when it fails.
 
-`Handler.decide_disposition` is the one place that decides whether a job is done, retried, snoozed or dead-lettered
-after its task has run.
+After each run, `Handler.decide_disposition` decides whether the job is done, retried, postponed or dead-lettered.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ class TaskSource:
     """The location from which a child process imports a task.
 
     Attributes:
-        module: The module name. `__main__` is imported from its path as `__mp_main__`, as in multiprocessing.
-        path: The module's file, used if the module cannot be imported by name.
+        module: The module name. As in multiprocessing, the module `__main__` is imported under the name `__mp_main__`.
+        path: The module's file. It is used if the module cannot be imported by name.
         attribute: The dotted name of the task object, task class or function within the module.
-        name: The task name, which is searched for in the module if the attribute is missing.
+        name: The task name. If `attribute` does not exist, the child searches the module for a task with this name.
     """
 
     module: str | None
@@ -47,16 +46,15 @@ class Handler:
     """The parts of a task definition that the executor needs.
 
     Attributes:
-        mode: Where the task runs: on the loop ("async"), in a "thread" or in a child "process".
-        call: Runs the task with a dict of arguments; the node is already bound. In "async" mode it returns an
-            awaitable.
+        mode: Where the task runs: on the event loop ("async"), in a "thread" or in a child "process".
+        call: A function that takes a dict of arguments and runs the task. In "async" mode it returns an awaitable.
         timeout_ms: The time limit of one run, or None for no limit.
-        retries: The number of runs that may follow a failed first run.
+        retries: The maximum number of retries after the first run has failed.
         source: The location from which a child process imports the task.
-        sensitive: The names of the parameters whose values are redacted from failures and progress.
-        zone: The time zone of the task's cron expression, or "" if it has none.
-        polls_stop: Whether the call watches `RunningJob.stop` and exits by itself, so that it can be stopped in a
-            thread.
+        sensitive: The names of the parameters whose values are redacted from failures and progress updates.
+        zone: The time zone of the task's cron expression, or "" if the task has no cron expression.
+        polls_stop: Whether `call` checks regularly for a stop request and then exits. Such a job can be stopped even
+            when it runs in a thread.
     """
 
     name: str
@@ -71,20 +69,21 @@ class Handler:
     polls_stop: bool = False
 
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
-        """Decide whether a job is done, retried, snoozed, cancelled or dead-lettered.
+        """Decide whether a job is done, retried, postponed, cancelled or dead-lettered.
 
         Return the decision as a report for the node that stores the job (the primary).
 
         Args:
-            stop: Why the job was asked to stop, or None. After CANCELLED, a returned value still counts as success, and
-                an exception cancels the job. After TIMED_OUT, the result is ignored.
+            stop: The reason why the job was asked to stop (CANCELLED or TIMED_OUT), or None if it was not asked.
         """
         if self.sensitive and result.failure is not None:
             result = replace(result, failure=redact_failure(result.failure, run.params, self.sensitive))
+        # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
             trace = result.failure.traceback if isinstance(result, Raised) and self.mode == "async" else ""
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
             result = Raised(Failure("JobTimedOut", text, trace), status=Status.TIMED_OUT)
+        # A job that returned a value succeeds even if it was cancelled. If it raised instead, it counts as cancelled.
         if isinstance(result, Outcome):
             return RunReport(run.job, run.attempt, Disposition.DONE, result)
         if stop is Status.CANCELLED:

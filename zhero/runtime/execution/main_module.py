@@ -1,9 +1,10 @@
 """Import the program's main module in a child process, to find a task that is defined there.
 
-As in multiprocessing, the module runs under the name `__mp_main__`, so code under `if __name__ == "__main__"` is
-skipped. A program without that guard would start another node, which would start more children, and so on. To prevent
-that, starting a node or client during the import stops the import; the task has been defined by then. If
-multiprocessing itself imports the program for one of the application's pools, the import fails with an explanation.
+As in multiprocessing, the module is imported under the name `__mp_main__`. Code under `if __name__ == "__main__"`
+therefore does not run.
+
+A program without that guard would start another node in each child process, without end. To prevent this, the import is
+stopped at the line that starts a node or client. Tasks that are defined above that line remain usable.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ def refuse_while_imported() -> None:
     """
     if _importing:
         raise StopMainImport(_importing[0])
+    # multiprocessing also imports the program, in the children of the application's own pools. That import fails with
+    # an explanation.
     multiprocessing = sys.modules.get("multiprocessing.process")  # if it is not imported, it did not start this process
     if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
@@ -74,7 +77,8 @@ def import_main(path: str, name: str | None) -> ModuleType:
         spec.loader.exec_module(module)
     except StopMainImport:
         _log.warning(
-            "! %s starts a node on import, so child processes stop importing it at that line: %s",
+            "! %s starts a node on import. Child processes import this file to find tasks, and they skip everything "
+            "after the line that starts the node. To fix this, %s",
             os.path.basename(path),
             GUARD_HINT,
         )

@@ -1,18 +1,16 @@
 """A pool of child processes for jobs that need their own CPU core or must be killable.
 
-`concurrent.futures` does not fit: a job that times out must be killed on its own, but that pool breaks as a whole when
-one child dies. Here a child is started when none is idle, and the most recently used child is reused first. Each caller
-of `run` holds an executor slot, so there are at most as many children as slots.
+The pool can kill a single child when its job times out. `ProcessPoolExecutor` is not used, because it fails as a whole
+when one child dies.
 
-One long-lived *spawner* thread starts all children, because Linux sends the parent-death signal when the *thread* that
-started a process exits. The spawner also reaps children, so the loop never blocks on them.
+A job runs in the most recently used idle child. If no child is idle, a new child is started. Each running job occupies
+a worker slot, so there are at most as many children as slots. `child.py` describes the protocol.
 
-Each child has its own process group, so Ctrl-C does not reach it, and killing it also kills its job's subprocesses.
-`child.py` describes the protocol.
+A child has these state transitions:
 
     idle --request--> busy --result--> idle
-    busy: connection closed  ->  the job has crashed, and the exit code says how
-    idle or busy: kill       ->  the connection is aborted, and the spawner reaps the process
+    busy: connection closed  ->  the job has crashed, and the exit code shows how
+    idle or busy: kill       ->  the connection is aborted, and the process is reaped
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ from .results import CallResult, Raised
 EXIT_TIMEOUT_S = 1.0
 """Time that a child process gets to exit after closing its connection. After that, the child is killed."""
 REPLY_OVERHEAD_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
-"""Space that a message from a child process can use for an error message and a traceback, in addition to the result."""
+"""Bytes that a reply from a child process may have beyond the result size limit, for an error and its traceback."""
 
 _CHILD_COMMAND = "from zhero.runtime.execution.child import main; main()"
 
@@ -76,9 +74,10 @@ class ProcessPool:
     async def run(
         self, source: TaskSource, running: RunningJob, on_progress: ProgressCallback, on_save: SaveCallback
     ) -> CallResult:
-        """Run a job in a child process. Cancellation kills the child.
+        """Run a job in a child process and return its result. Cancelling this call kills the child process.
 
-        If a deploy has deleted the task's code or the interpreter, the job is snoozed so that another node can run it.
+        If a deploy has deleted the task's code or the Python interpreter, the job is not started. It returns to the
+        queue, so that another node can run it.
 
         Args:
             on_progress: Receives the job's progress updates.
@@ -92,7 +91,7 @@ class ProcessPool:
         if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
             self._has_warned_of_deletion = True
             LOG.warning(
-                "! cannot start process jobs of %s: %s. The jobs return to the queue so that another node can run "
+                "! cannot start process jobs of task %s: %s. The jobs return to the queue so that another node can run "
                 "them, and this does not count as a retry. Stop or restart this node",
                 source.name,
                 result.failure.message,
@@ -136,6 +135,9 @@ class ProcessPool:
 
     async def _start(self) -> _Child:
         if self._spawner is None:
+            # One long-lived spawner thread starts all children, because Linux sends the parent-death signal when the
+            # *thread* that started a process exits. The spawner also reaps children, so the event loop never blocks on
+            # them.
             self._spawner = WorkerThread("zhero-children")
         starting = self._spawner.run(self._spawn)
         try:
@@ -184,6 +186,8 @@ class ProcessPool:
         self._directory = directory = _working_directory(self._directory)
         import_path = os.pathsep.join(os.path.join(directory, entry) if entry else directory for entry in sys.path)
         parent_end, child_end = socket.socketpair()
+        # Each child has its own process group. Ctrl-C therefore does not reach the child, and killing the group also
+        # kills the subprocesses of its job.
         try:
             process = subprocess.Popen(
                 [self._interpreter, "-P", "-c", _CHILD_COMMAND, str(child_end.fileno()), str(os.getpid())],

@@ -33,9 +33,11 @@ class Raised:
 
     Attributes:
         failure: The exception, as text.
-        action: What to do with the job. "retry" retries the job if it has retries left. "snooze" runs it again without
-            using a retry. "rest" snoozes it and also pauses all jobs that share its limits. "dead" makes it a dead
-            letter.
+        action: What to do with the job next.
+            "retry": Retry the job if it has retries left.
+            "snooze": Run the job again later, without counting a retry.
+            "rest": Like "snooze", but also pause all jobs that share a rate or concurrency limit with this job.
+            "dead": Make the job a dead letter.
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.

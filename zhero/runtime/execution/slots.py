@@ -1,15 +1,12 @@
 """Limit how many jobs run at once, and decide which job gets the next free slot.
 
-A worker coroutine holds one slot while it runs jobs. When there is no work, the worker releases its slot and sleeps; it
-is then *parked*. A job that waits for another job's result frees its slot, because otherwise the two jobs would
-deadlock on a node with one slot. When the result arrives, the waiting job gets a slot before any new job does.
+A worker coroutine holds one slot while it runs jobs. A worker without work releases its slot and sleeps. Such a worker
+is called *parked*.
 
-A slot is granted by resolving a future. From that moment the waiter owns the slot, and must release the slot if it can
-no longer use it:
+A job that waits for another job's result releases its slot. Otherwise, on a node with one slot, the other job could
+never start. When the result arrives, the waiting job gets a slot before any new job does.
 
-    slots = free + held by workers + granted to waiters
-
-Invariant: at most `count` jobs run, not counting jobs that wait for other jobs or have been asked to stop.
+Invariant: at most `count` jobs run at once. Jobs that wait for other jobs or have been asked to stop do not count.
 """
 
 from __future__ import annotations
@@ -44,8 +41,8 @@ class Slots:
     Args:
         count: The number of slots.
         queue: The jobs that are waiting to start.
-        start_worker: Starts a worker, which holds a slot from the beginning.
-        on_waiting_changed: Called when `waiting_count` changes.
+        start_worker: Starts a new worker coroutine. A slot has already been reserved for that worker.
+        on_waiting_changed: Called when the number of jobs that wait for other jobs changes.
     """
 
     def __init__(
@@ -67,11 +64,9 @@ class Slots:
         self._closed = False
 
     def close(self) -> None:
-        """Drop the jobs that have not started.
-
-        A running job that gave up its slot to wait for another job can still continue. It gets a slot when a worker
-        exits.
-        """
+        """Drop the queued jobs, which have not started yet."""
+        # A running job that released its slot to wait for another job can still continue. It gets a slot when a worker
+        # exits.
         self._closed = True
         self._queue.clear()
 
@@ -170,5 +165,7 @@ def _grant(waiter: asyncio.Future[None]) -> bool:
     """Give a worker slot to the code that awaits the future `waiter`. Return False if that future was cancelled."""
     if waiter.done():
         return False
+    # From this moment the waiter owns the slot, and must release the slot if it can no longer use it. So: slots = free
+    # + held by workers + granted to waiters.
     waiter.set_result(None)
     return True

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 FRAMES_MAX = 100
-"""Limit on the frames in a stack. The innermost ones are kept."""
+"""Maximum number of frames in a job's stack trace. If the stack is deeper, the innermost frames are kept."""
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 

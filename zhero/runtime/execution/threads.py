@@ -1,14 +1,10 @@
 """A small pool of daemon threads for jobs that are plain functions.
 
-A job that times out must be abandoned: its thread no longer counts, a new thread replaces it, and one thread exits if
-the job finishes later. `concurrent.futures` cannot do that, and waits at exit for threads that hang.
+Python cannot kill a thread. When a job times out, the pool therefore *abandons* the job's thread: it stops waiting for
+the thread and starts a replacement. `ThreadPoolExecutor` is not used, because it cannot do that and because it waits
+for hanging threads at exit.
 
-The pool grows on demand. Each caller of `run` holds an executor slot, which bounds its size. Results return to the loop
-in batches: only the first finished thread wakes the loop. That costs 20-30 us for a single result, and 1 us each in a
-batch of a hundred.
-
-All counters are updated on the loop, so they need no lock. Invariant: live threads = `_thread_count` + unfinished
-abandoned calls + threads that have been asked to exit.
+The pool grows on demand. Each running job occupies a worker slot, so the number of slots limits the size of the pool.
 """
 
 from __future__ import annotations
@@ -28,11 +24,11 @@ JOIN_MAX_S = 1.0
 
 
 class _Call:
-    """A call that has been submitted to the pool.
+    """A function call that has been submitted to the thread pool.
 
     Attributes:
-        abandoned: Whether its caller has stopped waiting.
-        collected: Whether the loop has seen that the call is over and its thread is free.
+        abandoned: Whether the caller has stopped waiting for the result.
+        collected: Whether the call has finished and the event loop has processed its result.
     """
 
     __slots__ = ("abandoned", "collected", "context", "future", "result", "work")
@@ -58,6 +54,8 @@ class JobThreadPool:
         self._is_wakeup_pending = False
         self._threads: set[threading.Thread] = set()
         self._serving: set[threading.Thread] = set()  # threads that are running a call
+        # All counters are updated on the event loop, so they need no lock. Invariant: live threads = `_thread_count` +
+        # unfinished abandoned calls + threads that have been asked to exit.
         self._thread_count = 0
         self._busy_count = 0
         self._created_count = 0
@@ -111,6 +109,7 @@ class JobThreadPool:
             call = self._completed.popleft()
             call.collected = True
             if call.abandoned:
+                # The abandoned job has finished after all, so the pool has one thread too many.
                 self._calls.put(None)
             elif call.result is not None and not call.future.done():
                 call.future.set_result(call.result)
@@ -127,6 +126,8 @@ class JobThreadPool:
                 self._serving.discard(thread)
                 self._completed.append(call)
                 del call  # an idle thread must not keep the job's objects alive
+                # Results return to the loop in batches: only the first finished thread wakes the loop. That costs 20-30
+                # us for a single result, and 1 us each in a batch of a hundred.
                 if not self._is_wakeup_pending:
                     self._is_wakeup_pending = True
                     self._loop.call_soon_threadsafe(self._collect)

@@ -1,13 +1,10 @@
-"""A reusable asyncio task that looks to each job like a new one.
+"""An asyncio task that is reused for many jobs, but never carries state from one job to the next.
 
-Libraries attach state to `asyncio.current_task()`, such as scoped sessions, transactions and timeouts. That state must
-end with the job, but a new task per job would cost more than all the other work for a short job. So a worker keeps its
-task only if the job has left nothing on it: no strong or weak reference, callback, attribute or name. Otherwise the
-task ends with the job, and a new task takes over the slot.
+Libraries attach state to `asyncio.current_task()`, such as database sessions, transactions and timeouts. After each
+job, the worker checks whether the job has changed the asyncio task or kept a reference to it. If so, the asyncio task
+ends, and a new one runs the next job.
 
-Code that stores `id(asyncio.current_task())` cannot be detected and may see the id again, as with any freed object.
-
-The check costs 0.1 us per job; a new task costs 13 us.
+Reuse saves time: the check takes 0.1 microseconds, and creating an asyncio task takes 13 microseconds.
 """
 
 from __future__ import annotations
@@ -24,22 +21,28 @@ from .context import RUNNING
 
 
 class WorkerTask(asyncio.Task[None]):
-    """An asyncio task that detects whether a job has attached anything to it."""
+    """An asyncio task that runs many jobs, and detects whether a job has changed it or kept a reference to it."""
 
     __slots__ = ("_has_name", "_is_modified", "_references", "_weak_references")
 
     def record_baseline(self) -> None:
-        """Record how many references to this asyncio task normally exist.
+        """Record the normal reference counts of this asyncio task, before it runs any job.
 
-        A higher count later shows that a job has kept a reference. The recorded count includes the one reference that
-        the executor adds for each running job.
+        `is_untouched` compares against these counts to detect that a job has kept a reference to the asyncio task.
         """
         self._has_name = self._is_modified = False
         self._weak_references = getweakrefcount(self)
+        # Add 1 for the reference that the executor holds for each running job.
         self._references = getrefcount(self) + 1
 
     def is_untouched(self) -> bool:
-        """Return whether the last job left nothing attached to this asyncio task, so the next job can reuse it."""
+        """Return whether this asyncio task can be reused for the next job.
+
+        Reuse is safe if no job has kept a reference to the asyncio task, added a callback, or set its name or an
+        attribute.
+        """
+        # Code that stores `id(asyncio.current_task())` cannot be detected. It may see the same id again, as with any
+        # freed object.
         return (
             getrefcount(self) == self._references
             and getweakrefcount(self) == self._weak_references
@@ -49,13 +52,16 @@ class WorkerTask(asyncio.Task[None]):
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         """Add a callback that runs when this asyncio task ends.
 
-        The task is then not reused for another job, so the callback runs when the current job ends.
+        Adding a callback makes the asyncio task end together with the current job, instead of running further jobs.
         """
         self._is_modified = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
-        """Set the name of this asyncio task. The task is then not reused, so the next job does not inherit the name."""
+        """Set the name of this asyncio task.
+
+        A renamed asyncio task ends together with the current job, so that later jobs do not inherit the name.
+        """
         self._is_modified = self._has_name = True
         super().set_name(value)
 

@@ -1,14 +1,13 @@
 """Create, check and lock the directory that holds a node's journal.
 
-A data directory holds a node's identity, so only one process may use it at a time. By default, nodes use *slots*:
-directories named 0, 1, 2, ... under a common root. Each node locks the lowest free slot, so restarted nodes find the
-existing journals in any start order.
+The journal contains the node's id, and two nodes must never have the same id. Only one process may therefore use a data
+directory at a time, and a copy of a data directory is refused.
 
-The file `place` records the directory's host, inode and device. A copied or restored directory is refused, because its
-original node may still be alive. Removing that file overrides the check.
+By default, nodes use directories named 0, 1, 2 and so on under a common root. These directories are called *slots*.
+Each node locks the lowest free slot, so restarted nodes find the existing journals in any start order.
 
-A journal contains arguments and decides which code runs. Its files therefore have mode 0600 regardless of the umask,
-and a world-writable directory is refused.
+Anyone who can write to a journal can make the node run jobs, and anyone who can read it sees their arguments. So the
+files have mode 0600, and a directory that all users can write to is refused.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 
 
 class DataDir:
-    """A data directory that this process has locked until `close`.
+    """The directory for a node's journal. The constructor locks the directory, and `close` unlocks it.
 
     Raises:
         DataDirLocked: Another process has locked the directory.
@@ -72,11 +71,9 @@ class DataDir:
             )
 
     def _check_location(self) -> None:
-        """Raise `DataDirInvalid` if the data directory is a copy of another directory.
-
-        A file in the directory records the original inode, host and device. The inode must still match. The host or the
-        device must also match.
-        """
+        """Raise `DataDirInvalid` if the data directory was copied from another location or restored from a backup."""
+        # The location file records the original host, inode and device. The inode must still match, and so must the
+        # host or the device. Removing the file overrides the check.
         folder_stat, file = self.folder.stat(), self.folder / LOCATION_FILE
         host, inode, device = current = [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
         recorded = file.read_text(encoding="utf-8").split() if file.exists() else []
@@ -93,8 +90,9 @@ class DataDir:
         # An unchanged directory under a new host name is usually a container that was recreated with its volume.
         if recorded[0] != host:
             LOG.warning(
-                "! %s was last used by host %s and is now used by host %s. It appears to be the same directory, so it "
-                "is reused. If it is on a cloned disk, stop this node and remove the journal",
+                "! %s was last used by host %s and is now used by host %s. Its inode and device are unchanged, so this "
+                "node assumes that only the host name changed, and keeps using the journal. If the disk was cloned "
+                "from another host, stop this node and remove the journal",
                 self.folder,
                 recorded[0],
                 host,
@@ -232,9 +230,9 @@ def _slots(root: Path) -> list[Path]:
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
-    """Return a dict from each data directory with a journal to the id of the process that locked it last.
+    """Return a dict that maps each data directory under `roots` to the id of the last process that locked it.
 
-    This function does not lock any directory.
+    Directories without a journal are omitted. This function does not lock any directory.
     """
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:

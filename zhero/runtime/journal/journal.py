@@ -1,23 +1,18 @@
-"""The journal: one SQLite database with everything that a node must know after a restart.
+"""The journal: a SQLite database that stores everything that a node needs after a restart.
 
-The engine requests journal writes with `Persist` effects. One thread performs the writes, using one connection in WAL
-mode, and reports which writes are complete. All queued writes go into one transaction, so an idle node writes at once
-and a busy node needs few commits. `tables.py` describes the format. There are two durability levels:
+The engine requests writes with `Persist` effects. One thread commits all queued writes in a single transaction, and
+then reports them as complete. `tables.py` describes the format. There are two durability levels:
 
-- "process": a write is complete once the operating system has received it (`synchronous=NORMAL`). It survives any
-  process crash, but a power failure can lose the most recent writes.
-- "power": a write is complete once it is synced to disk (`synchronous=FULL`).
+- "process": a write is complete once the operating system has received it. The write survives a process crash, but a
+  power failure can lose it.
+- "power": a write is complete once it is synced to disk.
 
-A journal of an older version is migrated in one transaction when it is opened. Every release refuses journals of a
-newer version than its own.
+If the disk is full, the journal frees reserved space (see `reserve.py`) and retries the write. After any other write
+error, the journal stops writing.
 
-A full disk is a temporary condition: reserved space is released (see `reserve.py`) and the write is retried. Any other
-write or sync error is final, because the contents of the disk are unknown after a failed sync. If either kind of error
-occurs during opening, the journal is not opened and stays unchanged.
-
-Damage is detected during opening by SQLite's integrity check, by row checksums and by a scan of the WAL. Damaged files
-are moved to a quarantine directory, and the node gets a new identity. The data that can still be read is treated as an
-outdated replica, so any other replica takes precedence.
+Opening a journal migrates an older format and refuses a newer format. It also checks for damage. Damaged files are
+moved to a quarantine directory, and the node gets a new id. The node keeps the data that is still readable, but prefers
+a replica from another node if one exists.
 """
 
 from __future__ import annotations
@@ -50,20 +45,18 @@ FREE_SPACE_CHECK_S = 1.0
 """Time between checks for free space on a full disk while there is nothing to write."""
 GROUP_COMMIT_MAX_COUNT = 1_000
 """Maximum number of the engine's write requests (`Persist` effects) that are committed in one transaction."""
+# Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
 ROWS_MAX_COUNT = 500
-"""Maximum number of rows in one SQL statement.
-
-Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
-"""
+"""Maximum number of rows that one SQL statement inserts."""
 WAL_CHECKPOINT_PAGES = 1_000
 """Approximate size of the WAL, in pages, at which it is checkpointed into the database."""
 PAGE_BYTES = 4_096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""The file in which Linux identifies the current boot of the system."""
+"""The Linux file that contains a random id, which changes at every reboot."""
 _FILES = (DATABASE_FILE, f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm")
 _ADVICE = {
     sqlite3.SQLITE_FULL: "free some disk space",
-    sqlite3.SQLITE_BUSY: "stop the program that has it open",
+    sqlite3.SQLITE_BUSY: "stop the other program that has the journal open",
     sqlite3.SQLITE_READONLY: "give this user write permission",
     sqlite3.SQLITE_CANTOPEN: "check write permission and free disk space",
 }
@@ -88,21 +81,21 @@ def system_boot_id() -> bytes:
 
 
 class Journal:
-    """A journal in a directory that this process has locked. The constructor opens and reads it.
+    """A node's journal. The constructor opens and reads it. This process must already have locked the directory.
 
     Args:
         cluster: The cluster name, which is stored in the journal.
-        level: The durability level, "process" or "power".
-        prefix: The required prefix of the node id.
+        level: The failure that writes must survive: "process" (a crash) or "power" (a power failure).
+        prefix: The bytes that the node id must start with. They are a hash of the node's public key, if any.
         was_named: Returns whether the cluster formerly had the given name.
 
     Raises:
-        DataDirInvalid: The journal cannot be opened by this version, or belongs to another cluster or key.
+        DataDirInvalid: The journal cannot be opened, or it belongs to another cluster or to a node with another key.
 
     Attributes:
-        contents: The state that was read on opening.
-        node: The node id to use.
-        boot: The boot time of this start, which is greater than that of every earlier start.
+        contents: The state that was read when the journal was opened.
+        node: The id that this node must use.
+        boot: The time at which this node started. It is greater than every start time that the journal stored before.
         damage: Descriptions of the damage that was found, if any.
     """
 
@@ -139,6 +132,7 @@ class Journal:
         try:
             self._load_or_create(now_ms)
         except (sqlite3.Error, OSError) as error:
+            # A journal that cannot be opened, because of a full disk or any other disk error, stays unchanged.
             self._close_unchanged()
             self._undo_quarantine(self._quarantine_dir(now_ms))
             is_full = self._reserve.is_disk_full(error)
@@ -183,8 +177,8 @@ class Journal:
                 self.damage.append(f"{self._file.name}: {error}")
         if node and not self.damage and not node.startswith(self._prefix):
             raise DataDirInvalid(
-                f"{self.folder} holds the journal of a node with another key. Stop that node, so that other members "
-                "take over its jobs. Then give this node another data directory"
+                f"{self.folder} holds the journal of a node that uses another key than this node (key_file). Stop that "
+                "node, so that other members take over its jobs. Then give this node another data directory"
             )
         if self.damage:
             self._quarantine(now_ms)
@@ -239,6 +233,7 @@ class Journal:
                 "the newer zhero that wrote it, or give this node another data directory (data_dir)"
             )
         tables = self._tables
+        # Damage is detected by SQLite's integrity check, by row checksums and by a scan of the WAL.
         for (text,) in tables.rows(self._db, "PRAGMA quick_check(10)"):
             if text != "ok":
                 self.damage.append(f"{self._file.name}: {text}")
@@ -256,7 +251,7 @@ class Journal:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
         self.contents = tables.read(self._db, meta, version)
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
-            self.damage.append("the node's identity is missing")
+            self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
             return b"", 0
         if version != VERSION and not self.damage:
             self._migrate(version)
@@ -285,7 +280,11 @@ class Journal:
             ) from error
 
     def _quarantine(self, now_ms: int) -> None:
-        """Move the damaged journal files to a subdirectory, and treat their readable data as outdated replicas."""
+        """Move the damaged journal files to a subdirectory.
+
+        The shards that could still be read are kept in `contents`. They are marked as outdated, so that recovery
+        prefers the replicas on other nodes.
+        """
         self._close_unchanged()
         quarantine_dir = self._quarantine_dir(now_ms)
         quarantine_dir.mkdir(mode=0o700)
@@ -324,14 +323,13 @@ class Journal:
         *,
         is_optional: bool = False,
     ) -> None:
-        """Start the writer thread, which also runs the callbacks.
+        """Start the thread that writes to the journal. That thread also calls the callbacks.
 
         Args:
-            on_written: Receives the ticket of the last `Persist` in each committed transaction.
+            on_written: Called after each commit with the sequence number (ticket) of the last write that was committed.
             on_fault: Called when the disk becomes full or a write fails permanently.
             on_space_available: Called when a full disk has free space again.
-            is_optional: Whether the node continues after a permanent failure. The journal is then removed, so that no
-                later node recovers its outdated contents.
+            is_optional: Whether the node keeps running without a journal after a write has failed permanently.
         """
         self._is_optional = is_optional
         self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
@@ -396,6 +394,7 @@ class Journal:
     def _fail(self, error: Exception) -> bool:
         name = getattr(error, "sqlite_errorname", type(error).__name__)
         if self._is_optional:
+            # The node continues without a journal. Remove it, so that no later node recovers its outdated contents.
             self._close_unchanged()
             with contextlib.suppress(OSError):
                 remove_journal(self.folder)
@@ -405,13 +404,13 @@ class Journal:
     def _maintain(self) -> bool:
         """Checkpoint the write-ahead log if it has grown large, and report when a full disk has free space again.
 
-        The disk counts as having space only once the reserve file has been recreated. Return False if writing must
-        stop.
+        Return False if the checkpoint failed permanently. The journal must then stop writing.
         """
         try:
             is_wal_short = self._wal_pages < WAL_CHECKPOINT_PAGES or self._checkpoint()
         except sqlite3.Error as error:
             return self._fail(error)
+        # The disk counts as having space only once the reserve file has been recreated.
         if self._is_disk_full and is_wal_short and self._reserve.allocate():
             self._is_disk_full = False
             self._on_space_available()
@@ -460,9 +459,9 @@ class Journal:
         return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
 
     def _release_reserve(self) -> bool:
-        """Free disk space by deleting the reserve file (a placeholder). Return whether that file existed.
+        """Free disk space by deleting the file that was created to reserve space. Return whether that file existed.
 
-        Also report that the disk is full, unless this has already been reported.
+        Also report the full disk through the `on_fault` callback, unless it has already been reported.
         """
         had_reserve = self._reserve.release()
         if not self._is_disk_full:
@@ -471,9 +470,10 @@ class Journal:
         return had_reserve
 
     def _wait_for_space(self) -> bool:
-        """Handle a full disk, and return whether to retry the write.
+        """Prepare to retry a write that failed because the disk is full. Return False if the write must not be retried.
 
-        Delete the reserve file (a placeholder) to free space. If that file has already been deleted, wait briefly.
+        This method frees the disk space that was reserved for this case. If no reserved space is left, it sleeps
+        briefly.
         """
         if not self._release_reserve():
             if self._closing.is_set():

@@ -1,8 +1,6 @@
 """Convert journals of format versions 1 and 2, which have one row per job, to the current format.
 
-The current format stores many jobs in one row, called a *chunk*. Each old row has a kind and a body. The body of a
-queued job has the format of `Shard.ready`. The body of a broadcast in progress includes its unfinished child jobs. Any
-other body is a job record.
+The current format stores many jobs in one row. Such a group of jobs is called a *chunk*.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ _KEYED = 8
 
 @dataclass(slots=True)
 class _BroadcastRow:
-    """The data that an old journal stores for an unfinished broadcast: its job record and its child jobs."""
+    """An old journal's row for an unfinished broadcast job, which runs as one child job on each node."""
 
     record: JobRecord
     children: BroadcastRecord
@@ -46,6 +44,8 @@ def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int,
         if kind & _KEYED:
             chunk.keyed.append(job)
         kind &= ~_KEYED
+        # The body of a queued job has the format of `Shard.ready`. The body of a broadcast in progress includes its
+        # unfinished child jobs. Any other body is a job record.
         if kind in (_READY, _DELAYED):
             (chunk.ready if kind == _READY else chunk.delayed).append((job, body))
         elif kind in (_LIVE, _DEAD):

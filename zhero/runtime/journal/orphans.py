@@ -1,7 +1,6 @@
 """Inspect and remove orphaned journals, which no running node uses.
 
-The caller must have locked the directory (`DataDir`) without opening its journal. Inspection leaves the files
-unchanged. A normal close would checkpoint the WAL into the database and so hide any damage in the WAL.
+The caller must first lock the journal's directory with `DataDir`. Inspection does not modify any file.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ class JournalSummary:
     """A summary of the contents of a journal that no running node uses.
 
     Attributes:
-        jobs: The number of jobs, including dead letters, in the shards that the journal's node was the primary of. None
-            if the journal is too large or unreadable, in which case it probably contains jobs.
-        replica_sources: The other nodes whose jobs are replicated in the journal.
-        has_retained_state: Whether the journal has results, job ids or schedules that callers may still ask for.
+        jobs: The number of jobs, including dead letters, that the journal's node stored as the primary. None means that
+            the journal was too large or too damaged to count them.
+        replica_sources: The other nodes of whose jobs the journal has backup copies.
+        has_retained_state: Whether the journal has job results, ids of finished jobs, or schedules.
     """
 
     jobs: int | None
@@ -40,10 +39,10 @@ class JournalSummary:
     has_retained_state: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
-        """Return whether the journal must be kept.
+        """Return whether the journal must be kept, because it may have the only copy of some jobs.
 
-        That is the case if the journal might contain jobs of the node that wrote it, or if it has replicas of a node
-        that is not in `alive`.
+        Args:
+            alive: The ids of the live nodes. Backup copies of these nodes' jobs are not a reason to keep the journal.
         """
         return self.jobs != 0 or not self.replica_sources <= set(alive)
 
@@ -83,15 +82,14 @@ def inspect_journal(folder: Path) -> JournalSummary:
     except Exception:  # the file may contain anything
         return JournalSummary(None)
     finally:
+        # A normal close would checkpoint the WAL into the database, and so hide any damage in the WAL.
         close_unchanged(db, file)
 
 
 def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
-    """Close a database without modifying its files.
-
-    On close, SQLite checkpoints and deletes the WAL, unless the database file has been moved. So the file is renamed
-    during the close.
-    """
+    """Close a SQLite database without modifying the database file or its write-ahead log."""
+    # On close, SQLite checkpoints and deletes the WAL, unless the database file has been moved. So rename the file
+    # during the close.
     renamed = file.with_name(RENAMED_DATABASE_FILE)
     with contextlib.suppress(OSError):
         file.rename(renamed)

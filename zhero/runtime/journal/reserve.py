@@ -9,18 +9,15 @@ from pathlib import Path
 from .data_dir import private_opener
 
 RESERVE_BYTES = 4 * 1024 * 1024
+# The test write must need more space than the journal write that failed. File systems allocate space in whole blocks,
+# so the size is generous.
 PROBE_BYTES = 1024 * 1024
-"""Size of the test write that checks whether the disk is full.
-
-The test write must need more space than the journal write that failed. File systems allocate space in whole blocks, so
-the size is generous.
-"""
+"""Size of the test write that checks whether the disk is full."""
+# The pattern is repeated because generating random bytes is ten times slower than writing them. It is too long for file
+# systems to compress. Its length is odd, so each disk block starts at a different point of the pattern, and a file
+# system cannot deduplicate the blocks.
 _RANDOM_BYTES = 1024 * 1024 + 1
-"""Length of the random pattern that is repeated to fill the file that reserves disk space.
-
-The pattern is repeated because generating random bytes is ten times slower than writing them. The pattern is too long
-for file systems to compress. Its length is odd, so all blocks differ and a file system cannot deduplicate them.
-"""
+"""Length of the random pattern that is repeated to fill the file that reserves disk space."""
 _NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 
 

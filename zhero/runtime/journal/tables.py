@@ -1,16 +1,17 @@
-"""The journal's SQL schema: how journal operations become rows, and how the rows are read back.
+"""The journal's SQL schema, and the conversion between journal operations and table rows.
 
-`VERSION` is SQLite's `user_version`. Every row has a CRC-32. In table and column names, `shelf` means a segment and
-`portion` means a chunk.
+A *segment* is the stored data of one shard or replica. Changes to a segment are appended to a log. *Compaction*
+replaces that log with *chunks*, which are groups of jobs. In SQL names, `shelf` means segment and `portion` means
+chunk.
 
     meta     key -> value                          node identity and cluster metadata
-    shelves  segment -> shard, state               as of the last compaction
-    headers  segment, number -> header             job headers, to which queued jobs refer by number
-    portions segment, number -> jobs               compacted jobs; the newest chunk that mentions a job wins
+    shelves  segment -> shard, state               segment metadata, as of the last compaction
+    headers  segment, number -> header             job headers, which queued jobs refer to by number
+    portions segment, number -> jobs               chunks; if a job is in several chunks, the newest is valid
     ended    id -> segment, forget_at_ms, chunk    results of finished jobs, one row per compaction
     log      id -> segment, entries                log entries since the last compaction
 
-Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
+Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from ...core.schema.values import Header
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 
 VERSION = 4
+# Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
 _CHUNKS_TABLE = """
 CREATE TABLE portions (shelf INTEGER, number INTEGER, body BLOB NOT NULL, crc INTEGER NOT NULL,
   PRIMARY KEY (shelf, number));
@@ -347,7 +349,10 @@ def is_damage(error: sqlite3.Error) -> bool:
 
 
 def checksum(number: int, *parts: bytes) -> int:
-    """Return the CRC-32 of the byte strings in `parts`. The initial value is `number`, which identifies the row."""
+    """Return the CRC-32 checksum of the concatenated byte strings in `parts`.
+
+    `number` identifies the database row, and is used as the initial value of the CRC.
+    """
     crc = number & 0xFFFFFFFF
     for part in parts:
         crc = crc32(part, crc)

@@ -1,13 +1,8 @@
 """Check a SQLite write-ahead log (WAL) for damage that SQLite would ignore.
 
-SQLite treats the first frame with a bad checksum as the end of the log, since a crash may have cut the log there. But
-if another transaction follows, committed data has been damaged, and everything after it would be lost silently.
-
-    commit | frame, frame, commit | bad, frame, commit      not damage: power failed during the last sync
-    commit | bad, frame, commit | frame                     damage: the next transaction began after the sync
-
-The operating system writes pages in any order, so later frames of a torn transaction may exist, even its commit. If
-commits are not synced, a power failure can tear many transactions, and a bad frame proves nothing.
+SQLite stops reading the log at the first frame with a bad checksum, and reports no error. That is correct if a crash
+interrupted the last transaction. But if more transactions follow the bad frame, committed data would be lost silently.
+This module detects that case.
 
 The format is described at sqlite.org/fileformat2.html#walformat.
 """
@@ -22,7 +17,8 @@ def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
     """Return descriptions of the damage in a write-ahead log file. An incomplete last transaction is not damage.
 
     Args:
-        may_be_torn: Whether power may have failed while several transactions were not yet synced.
+        may_be_torn: True if a power failure may have left several transactions incomplete. Frames with a bad checksum
+            are then not reported as damage.
     """
     try:
         data = file.read_bytes()
@@ -38,6 +34,9 @@ def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
     sums = struct.unpack(">II", data[24:32])
     if _wal_sum(data[:24], (0, 0), order) != sums:
         return [f"{file.name}: the header is damaged"]
+    # The operating system writes pages in any order, so later frames of a torn transaction may exist, even its commit:
+    #     commit | frame, frame, commit | bad, frame, commit      not damage: power failed during the last sync
+    #     commit | bad, frame, commit | frame                     damage: the next transaction began after the sync
     first_bad_frame, is_committed = None, False  # the first bad frame, and whether its transaction has committed
     for offset in range(32, len(data) - frame_size + 1, frame_size):
         frame = data[offset : offset + frame_size]
@@ -46,6 +45,7 @@ def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
             sums = _wal_sum(frame[24:], _wal_sum(frame[:8], sums, order), order)
             if not is_current or sums != struct.unpack(">II", frame[16:24]):
                 first_bad_frame = (offset - 32) // frame_size
+                # If commits are not synced, a power failure can tear many transactions, and a bad frame proves nothing.
                 if may_be_torn:
                     return []
         elif is_current and is_committed:

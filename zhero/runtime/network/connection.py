@@ -38,9 +38,9 @@ class ClientConnection:
         context: The ZeroMQ context for the socket.
         endpoint: The node's address.
         local: The client's own incarnation, used as the sender of frames.
-        tag: The cluster tag.
+        tag: The bytes that identify the cluster in every frame.
         keyring: The keys for encrypting the connection.
-        key: The id of the key with which the node listens.
+        key: The id of the encryption key that the node uses.
 
     Attributes:
         peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.

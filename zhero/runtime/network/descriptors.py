@@ -1,7 +1,7 @@
-"""Checking and raising the process's limit on open file descriptors.
+"""Check and raise the process's limit on open file descriptors before a node starts.
 
-A node needs about 35 descriptors for itself and 6 per member. At the limit libzmq cannot accept connections, and it may
-abort the process if it cannot wake its own thread. So the limit is checked before the node starts.
+A node needs about 35 descriptors, plus 6 for each cluster member. If no descriptor is free, libzmq cannot accept
+connections and may even abort the process.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The gate: it authenticates incoming connections, counts denied ones, and limits unauthenticated ones.
 
-libzmq sends a ZAP request for each connection that has proved to hold a client key, and reports earlier failures
-through socket monitors. The heartbeat thread handles both, so that a job that blocks the event loop does not make
-handshakes time out. No connection is admitted without a reply from the gate.
+libzmq asks the gate whether to admit a client's key, using the ZeroMQ authentication protocol (ZAP). Handshakes that
+fail before that point are reported through socket monitors. The gate runs in the heartbeat thread, so handshakes
+complete even while a job blocks the event loop. No connection is admitted without a reply from the gate.
 
 Denied connections are counted by reason for `zhero stats`, and each reason is logged at most every `LOG_INTERVAL_S`:
 
@@ -15,9 +15,9 @@ Denied connections are counted by reason for `zhero stats`, and each reason is l
     turned away             there were too many unauthenticated connections
     message without end     an authenticated peer did not finish a message (see `inflow.py`)
 
-An unauthenticated connection holds a file descriptor for up to `HANDSHAKE_MS`. If there are too many of them, or no
-descriptor is left, the gate pauses the listeners (see `listening.py`) until half of them are gone and descriptors are
-free. Established connections are not affected.
+An unauthenticated connection holds a file descriptor for up to `HANDSHAKE_MS`. If there are too many such connections,
+or no descriptor is left, the gate blocks new connections (see `listening.py`). It allows new connections again when the
+count has fallen to half of the limit and descriptors are free. Established connections are not affected.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ UNAUTHENTICATED_MIN_COUNT = 16
 RESUME_CHECK_INTERVAL_S = 0.25
 """Interval between checks of whether the node can accept new connections again after a flood of connections."""
 INFLOW_CHECK_INTERVAL_S, INFLOW_RECHECK_INTERVAL_S = 0.5, 0.05
-"""Seconds between checks for peers that send data but never finish a message.
+"""The normal interval and the short interval between checks for peers that send data but never finish a message.
 
-The shorter interval applies while some connection has received many bytes without a complete message.
+The short interval applies while any connection has received many bytes without a complete message.
 """
 INFLOW_CHECK_TIME_SHARE = 1 / 200
 """Maximum fraction of the heartbeat thread's time that is used to check for peers that never finish a message."""
@@ -206,10 +206,10 @@ class Gate:
     def close_in_child(self) -> None:
         """In a forked child process, close the inherited listening sockets and accepted connections.
 
-        Otherwise peers could still connect after the parent process has died, and would consider the node alive. This
-        method leaves libzmq's internal state unchanged, because the child process never uses libzmq's copy of the
-        sockets.
+        If they stayed open, peers could still connect after the parent process has died, and would consider the node
+        alive.
         """
+        # libzmq's internal state stays unchanged, because the child process never uses libzmq's copy of the sockets.
         for listener in self._listeners:
             listener.close()
             close_inherited(listener.descriptor, listener.port)
@@ -234,13 +234,14 @@ class Gate:
     # --- authentication -----------------------------------------------------------------------------------------------
 
     def _authenticate(self, parts: list[bytes]) -> None:
-        """Answer one ZAP request (ZeroMQ RFC 27).
+        """Answer one authentication request from libzmq: admit the connection if the client's key is allowed.
 
-        Its parts are the routing envelope, an empty delimiter, version, request id, domain, address, identity,
-        mechanism and credentials.
+        The request uses the ZeroMQ authentication protocol (ZAP, RFC 27).
         """
         if b"" not in parts or self._zap is None:
             return
+        # The parts are the routing envelope, an empty delimiter, version, request id, domain, address, identity,
+        # mechanism and credentials.
         body_start = parts.index(b"") + 1
         envelope, request = parts[:body_start], parts[body_start:]
         if len(request) < 6:
@@ -312,9 +313,8 @@ class Gate:
         self._try_resume()
 
     def _try_resume(self) -> None:
-        """Check whether a flood of connections is over, and if so, accept new connections again.
-
-        In either case, first close the connections that are waiting to be accepted.
+        """Close the connections that are waiting to be accepted. Then allow new connections if the connection flood is
+        over.
         """
         self._resume_check_at = now = time.monotonic()
         self._resume_check_at += RESUME_CHECK_INTERVAL_S

@@ -1,17 +1,13 @@
-"""The heartbeat thread: it publishes heartbeats and reports a blocked event loop.
+"""The heartbeat thread, which publishes heartbeats and warns about a blocked event loop.
 
-The event loop records a timestamp, the *mark*, in each step of the driver and four times a second. A daemon thread
-checks the age of the mark twice a second. If it is older than `warn_ms`, the thread logs one warning that names the
-running job. The loop itself logs how long it was blocked when it resumes, so a block is reported even if an extension
-held the GIL and the thread could not run.
+The event loop records a timestamp, called the *mark*, at least four times a second. The thread checks the mark twice a
+second. If the mark is older than `warn_ms`, the thread logs a warning that names the running job.
 
-The thread also publishes the latest heartbeat snapshot, and adds a sequence number and the age of the mark. So other
-members see a node with a blocked loop as lagging, not as dead. After `stuck_after_ms` the thread stops publishing until
-the loop resumes, so that the others eventually take over the node's work.
+Each heartbeat contains a sequence number and the age of the mark. From that age, other members can see that the node is
+alive but blocked. If the loop stays blocked for `stuck_after_ms`, heartbeats stop until the loop resumes. The other
+members then declare the node dead and take over its work.
 
-Between heartbeats the thread runs the gate (see `gate.py`), so a blocked loop fails no handshake. A flood of
-connections does not delay heartbeats. After `start`, only this thread uses the publisher and the gate, and it closes
-them when it ends.
+Between heartbeats, the thread authenticates incoming connections (see `gate.py`).
 """
 
 from __future__ import annotations
@@ -39,14 +35,14 @@ MIN_INTERVAL_MS = 50
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatConfig:
-    """The resources and callbacks that the heartbeat thread needs for publishing.
+    """The resources and callbacks that the heartbeat thread needs to publish heartbeats.
 
     Attributes:
-        on_mark: Called on the event loop every `MARK_INTERVAL_S`.
-        stuck_after_ms: Time for which the loop may be blocked before heartbeats stop.
-        gate: The gate that the thread runs between heartbeats.
-        on_failure: Called in the thread if it ends without `stop`, because of an error or a closed loop (as in a
-            notebook). The node must then stop: without heartbeats, the others declare it dead and run its jobs again.
+        on_mark: Called on the event loop every `MARK_INTERVAL_S` seconds.
+        stuck_after_ms: If the event loop is blocked for longer than this, the thread stops publishing heartbeats.
+        gate: The component that authenticates incoming connections. The thread runs it between heartbeats.
+        on_failure: Called if the thread ends unexpectedly, after an error or because the event loop was closed. The
+            callback must stop the node.
     """
 
     publisher: HeartbeatPublisher
@@ -132,6 +128,7 @@ class HeartbeatThread:
         blocked_s = now - self._marked_at
         self._marked_at = now
         if blocked_s > self._warn_s:
+            # The loop logs the block itself, because the thread cannot run while an extension holds the GIL.
             self._log.warning("event loop resumed blocked_s=%.1f", blocked_s)
 
     def _handle_timer(self) -> None:
@@ -146,6 +143,7 @@ class HeartbeatThread:
 
     def _run(self) -> None:
         try:
+            # After `start`, only this thread uses the publisher and the gate, so it also closes them.
             self._run_until_stopped()
         except BaseException:
             self._log.exception("! bug: heartbeat thread failed")
@@ -155,6 +153,7 @@ class HeartbeatThread:
                 if self._config.gate is not None:
                     self._config.gate.close()
         if not self._stopped.is_set() and self._config is not None and self._config.on_failure is not None:
+            # The node must stop. Without heartbeats, the other members declare it dead and run its jobs again.
             self._config.on_failure()
 
     def _run_until_stopped(self) -> None:
@@ -181,6 +180,8 @@ class HeartbeatThread:
         if gate is None:
             event.wait(seconds)
         else:
+            # Running the gate in this thread lets handshakes complete while the loop is blocked. The gate returns after
+            # `seconds` even during a flood of connections, so heartbeats are not delayed.
             gate.wait(seconds, interruptible=event is self._wakeup or self._stopped.is_set())
 
     def _publish(self, now: float) -> None:
@@ -207,10 +208,9 @@ class HeartbeatThread:
             self._log.exception("! heartbeat could not be published")
 
     def _warn_if_blocked(self, now: float, warned_mark: float) -> float:
-        """Log a warning if the event loop is blocked, but only once for each stall.
+        """Log a warning if the event loop is blocked, unless the current blockage has already been logged.
 
-        `warned_mark` is the start time of the last stall that was reported. Return the value to pass as `warned_mark`
-        in the next call.
+        `warned_mark` is the time at which the last logged blockage began. Return the updated value of `warned_mark`.
         """
         mark = self._marked_at
         blocked_s = now - mark

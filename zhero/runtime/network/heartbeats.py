@@ -1,13 +1,11 @@
-"""The sockets that publish this node's heartbeats and receive those of all other members.
+"""The sockets that publish this node's heartbeats and receive the heartbeats of all other members.
 
-A PUB socket drops messages for a subscriber that is slow or not yet subscribed. That is acceptable for heartbeats,
-which are repeated twice a second, and for nothing else.
+Heartbeats are sent on a PUB socket, which drops messages if a subscriber is slow or not yet connected. Such a loss is
+harmless, because heartbeats are repeated twice a second. No other messages use this socket.
 
-One SUB socket receives from all members. Its monitor reports a lost connection within milliseconds of a kill. This is
-only a hint that the member has died: a proxy, the network or a full descriptor table can have the same effect.
-
-The subscriber keeps one entry for each incarnation to which the engine connects. The monitor's queue has no limit, so
-that libzmq never waits for a blocked event loop; it holds one event per lost connection.
+A SUB socket receives the heartbeats. When a member is killed, this socket reports the lost connection within
+milliseconds. A lost connection does not prove that the member has died: a proxy, a network fault or a lack of file
+descriptors can also cause it.
 """
 
 from __future__ import annotations
@@ -41,12 +39,13 @@ from .sockets import (
 from .watched import Socket, WatchedSocket
 
 LOSS_REPORT_INTERVAL_S = 0.25
-"""Minimum time between two "connection lost" reports for one endpoint. An earlier report is delayed, not dropped."""
-BATCH_INTERVAL_S = 0.1
-"""Time for which incoming heartbeats are collected, so that they can be read together.
+"""Minimum time between two "connection lost" reports for one endpoint.
 
-Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
+If the connection is lost again sooner, the second report is delayed until this time has passed.
 """
+# Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
+BATCH_INTERVAL_S = 0.1
+"""Time for which incoming heartbeats are collected, so that the node wakes up only once to read all of them."""
 BATCH_MAX_COUNT = 1_000
 SENDER_PREFIX_BYTES = 47
 """Length of the prefix that identifies the sender of a heartbeat. All heartbeats of one node have the same prefix."""
@@ -59,10 +58,10 @@ class HeartbeatPublisher:
     """The PUB socket for heartbeats. One thread creates it, and a single other thread then uses and closes it.
 
     Args:
-        tag: The cluster tag.
+        tag: The bytes that identify the cluster in every frame.
         endpoint: The address to bind.
-        keyring: The keys that may subscribe.
-        gate: Counts the subscribers that are denied.
+        keyring: The keys with which subscribers may connect.
+        gate: Authenticates the subscribers, and counts the denied connections.
 
     Attributes:
         endpoint: The bound address, with the actual port.
@@ -84,8 +83,8 @@ class HeartbeatPublisher:
         )
         keyring.configure_server(self._socket)
         error_prefix = (
-            "a node needs a second port for heartbeats (if its port is set, the next one), but can't publish "
-            "heartbeats at"
+            "a node needs a second port for heartbeats (the configured port plus 1, or else any free port), but "
+            "can't publish heartbeats at"
         )
         try:
             with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
@@ -109,11 +108,11 @@ class HeartbeatSubscriber:
     """The SUB socket that receives the heartbeats of other members, on the running event loop.
 
     Args:
-        tag: The cluster tag.
+        tag: The bytes that identify the cluster in every frame.
         keyring: The keys for connecting to members.
-        on_frame: Called with each heartbeat frame, and with whether more frames follow.
-        on_lost: Called with each incarnation whose established connection was lost.
-        key_id: If each node has its own key, the one key whose heartbeats this socket accepts.
+        on_frame: Called with each heartbeat frame and a flag that is true if more frames follow.
+        on_lost: Called with a member's incarnation when the connection to that member is lost.
+        key_id: The socket accepts heartbeats only from the holder of this key. It is "" if all nodes share a secret.
     """
 
     def __init__(
@@ -144,6 +143,8 @@ class HeartbeatSubscriber:
         socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_HEARTBEATS_MAX_COUNT, linger_ms=0)
         socket.setsockopt(zmq.SUBSCRIBE, b"")
         self._socket = WatchedSocket(socket, self._read, batch_s=BATCH_INTERVAL_S)
+        # The monitor's queue has no limit, so that libzmq never waits for a blocked event loop. The queue holds one
+        # event per lost connection.
         self._monitor = monitor(context, self._socket, _MONITOR + key_id, zmq.EVENT_DISCONNECTED, self._read_event)
         self._socket.start()
 
@@ -167,15 +168,13 @@ class HeartbeatSubscriber:
         self._incarnations_at.setdefault(endpoint, []).append(incarnation)
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Unsubscribe from a member's heartbeats.
-
-        The connection stays open if it is still needed for another incarnation at the same endpoint.
-        """
+        """Unsubscribe from a member's heartbeats."""
         endpoint = self._endpoint_of.pop(incarnation, None)
         if endpoint is None:
             return
         incarnations = self._incarnations_at[endpoint]
         incarnations.remove(incarnation)
+        # Keep the connection open while another incarnation at the same endpoint still needs it.
         if not incarnations:
             del self._incarnations_at[endpoint]
             self._loss_reported_at.pop(endpoint, None)
@@ -186,7 +185,7 @@ class HeartbeatSubscriber:
                 socket.disconnect(endpoint)
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
+        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
         self._socket.drain()
 
     def close(self) -> None:
@@ -200,11 +199,9 @@ class HeartbeatSubscriber:
         self._incarnations_at.clear()
 
     def _read(self, socket: Socket) -> None:
-        """Read the heartbeats that have arrived, and deliver only the latest one from each member.
-
-        After this process has stalled, the TCP buffers hold many old heartbeats. Acting on them would make the node
-        send queries about cluster changes that are long over.
-        """
+        """Read the heartbeats that have arrived, and deliver only the latest heartbeat from each member."""
+        # After this process has stalled, the TCP buffers hold many old heartbeats. Acting on them would make the node
+        # send queries about cluster changes that are long over.
         latest_by_sender: dict[bytes, bytes] = {}
         try:
             for _ in range(BATCH_MAX_COUNT):
@@ -237,7 +234,7 @@ class HeartbeatSubscriber:
             self._drop("no beat")
 
     def _read_event(self, socket: Socket) -> None:
-        """Handle a disconnect, which is the only event that the monitor reports."""
+        """Read one disconnect event from the socket monitor, and report the lost connection through `on_lost`."""
         endpoint = read_parts(socket, 2)[-1].decode(errors="replace")
         if endpoint not in self._incarnations_at or endpoint in self._loss_timers:
             return

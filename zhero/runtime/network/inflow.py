@@ -56,8 +56,8 @@ class _ConnectionUsage:
         received_bytes: Total bytes received, as of the last check.
         message_count: Complete messages read, as of the last check.
         base_bytes: The value of `received_bytes` when `message_count` last increased.
-        suspicious_since: The socket's `drain_count` and message count at the time when the bytes since the last
-            complete message first exceeded `SUSPICIOUS_BYTES`.
+        suspicious_since: None until the connection has received over `SUSPICIOUS_BYTES` without completing a message.
+            From then on, it holds the socket's `drain_count` and message count at that moment.
     """
 
     received_bytes: int = 0
@@ -71,15 +71,15 @@ class _ConnectionUsage:
 
 
 class Inflow:
-    """Tracks the incoming bytes of each connection of one listening socket.
+    """A tracker that limits how many bytes each connection of a listening socket can send to this node.
 
     The event loop records the messages that it reads, and the heartbeat thread enforces the limits.
 
     Args:
-        max_bytes: Maximum total bytes per connection. If 0, only unfinished messages are limited.
+        max_bytes: Maximum total bytes per connection. If 0, only the size of incomplete messages is limited.
 
     Attributes:
-        drain_count: How often the event loop has read the socket until it was empty. The reader increments it.
+        drain_count: The number of times that the event loop has read all waiting messages from the socket.
     """
 
     def __init__(self, max_bytes: int = 0) -> None:
@@ -181,8 +181,7 @@ class Inflow:
 def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
     """Wrap one of libzmq's file descriptors in a socket object, for use in a `with` block.
 
-    The descriptor stays open after the block. Yield None if the descriptor is no longer a socket on this port. That can
-    happen because libzmq can close the descriptor at any time, and another file can then reuse the number.
+    Yield None if the descriptor is no longer a socket on `port`. Leaving the block does not close the descriptor.
     """
     try:
         connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
@@ -190,6 +189,7 @@ def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
         yield None
         return
     try:
+        # libzmq can close the descriptor at any time, and another file can then reuse the number.
         yield connection if _port_of(connection) == port else None
     finally:
         connection.detach()

@@ -1,17 +1,13 @@
-"""Pausing a listening socket of libzmq during a flood of connections.
+"""Block new connections to a libzmq listening socket during a flood of connections.
 
-libzmq accepts every connection, and each unauthenticated one holds a file descriptor until its handshake times out.
-When no descriptor is left, libzmq retries `accept` in a busy loop. The gate therefore pauses the listener.
+libzmq accepts every connection, and each connection uses a file descriptor until its handshake times out. A flood can
+use up all descriptors. libzmq then retries `accept` in a busy loop.
 
-Pausing attaches a socket filter that drops all packets that would start a connection. The peer's TCP stack retries a
-second later. The connection is not refused, because members would take a refusal as proof that this node is dead.
-Established connections are not affected.
+To prevent this, a socket filter drops the packets that would start new connections. The peer's TCP stack retries a
+second later. Established connections are not affected. Connections that are already in the accept queue are closed.
 
-Connections that are already in the accept queue are accepted and closed. If libzmq has taken the last descriptor, that
-is not possible until the first handshakes time out. On systems without socket filters (macOS), emptying the accept
-queue repeatedly is the only defence.
-
-See Linux's Documentation/networking/filter.rst and accept(2).
+Socket filters exist only on Linux. On other systems, the only defence is to empty the accept queue repeatedly. See
+Linux's Documentation/networking/filter.rst and accept(2).
 """
 
 from __future__ import annotations
@@ -32,7 +28,10 @@ _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
 """A BPF program with one instruction, "return 0", which drops every packet."""
 _REJECT_BATCH_MAX_COUNT = 10_000
-"""Maximum number of connections rejected in one call. The kernel's accept queue is shorter than this."""
+"""Maximum number of connections that one call of `reject_pending` closes.
+
+This number is larger than the kernel's accept queue, so one call can empty that queue.
+"""
 
 
 class PausableListener:
@@ -61,6 +60,7 @@ class PausableListener:
 
     def pause(self) -> None:
         """Drop all new connection attempts. This works only on Linux."""
+        # Drop the packets instead of refusing the connection. Members take a refusal as proof that this node is dead.
         if sys.platform == "linux":
             instructions = array("B", _DROP_ALL)
             address, _ = instructions.buffer_info()
@@ -94,7 +94,9 @@ class PausableListener:
                 break
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    break  # libzmq has taken the spare descriptor
+                    # libzmq has taken the spare descriptor. No connection can be closed until the first handshakes time
+                    # out.
+                    break
                 continue  # the connection is already gone
             connection.close()
             count += 1
@@ -102,9 +104,9 @@ class PausableListener:
         return count
 
     def close(self) -> None:
-        """Close the duplicated file descriptor.
+        """Close this object's duplicate of the listening socket's file descriptor.
 
-        Call this before libzmq closes the original descriptor. Otherwise the port would stay open.
+        Call this before libzmq closes the socket. The port stays open for as long as the duplicate exists.
         """
         self._socket.close()
         if self._spare is not None:

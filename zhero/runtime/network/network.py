@@ -75,8 +75,8 @@ class Network:
     """The sockets and background tasks of one node.
 
     Attributes:
-        publisher: The heartbeat socket. The heartbeat thread uses it, and must stop before it is closed.
-        gate: The authentication gate, which the heartbeat thread also uses.
+        publisher: The socket that publishes heartbeats. Stop the heartbeat thread before closing this socket.
+        gate: The component that authenticates incoming connections. It runs in the heartbeat thread.
     """
 
     publisher: HeartbeatPublisher
@@ -175,7 +175,7 @@ class Network:
         if host in ANY_HOST and is_loopback((parse_endpoint(address.endpoint) or ("", 0))[0]):
             self._log.warning(
                 "! no other host can reach this node: no network interface has an address yet. Start the node after "
-                "the network is up, or set advertise"
+                "the network is up, or put this host's address in the `advertise` setting"
             )
         details = address.endpoint, pid, config.version, address.heartbeat_endpoint, address.advertised, keyring.mark
         member = MemberInfo(incarnation, config.name, *details)
@@ -184,32 +184,38 @@ class Network:
     async def _bind(self) -> tuple[str, str]:
         """Bind the configured endpoint.
 
-        If another node of this cluster on this host already uses that port, bind a free port instead.
+        If another node of this cluster on this host already uses the configured port, bind a free port instead.
 
         Returns:
             The endpoint that was requested, and the bound endpoint with its actual port.
 
         Raises:
-            BindFailed: Another program uses the port, or `advertise` names a port, so that no other port would work.
+            BindFailed: The configured port is in use, and this node cannot switch to a free port.
         """
         requested = self._config.bind
         try:
             return requested, self._transport.open(requested, self._incarnation)
         except BindFailed:
             _, advertised_port = parse_endpoint(self._config.advertise or "") or ("", 0)
+            # A free port would not work if `advertise` names a port. A port that another program holds is an error.
             if advertised_port or not await is_held_by_local_node(requested, self._directory.entries):
                 raise
         host, port = parse_endpoint(requested) or ("", 0)
         self._shared_endpoint = requested
         free_endpoint = format_endpoint(host, 0)
         inbox = self._transport.open(free_endpoint, self._incarnation)
-        self._log.info("· port is held by another local node, using a free one port=%d endpoint=%s", port, inbox)
+        self._log.info(
+            "· port is held by another local node: this node listens on a free port instead. configured_port=%d "
+            "endpoint=%s",
+            port,
+            inbox,
+        )
         return free_endpoint, inbox
 
     def _claim_shared_port(self) -> None:
-        """Try to listen on the configured port in addition to this node's current port.
+        """Take over the configured port if the local node that was using the port has stopped.
 
-        This applies only if another node on this host was using the configured port when this node started.
+        This node also keeps listening on its current port. Do nothing if this node already has the configured port.
         """
         if self._shared_endpoint and self._transport.bind_shared_port(self._shared_endpoint):
             self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
@@ -247,7 +253,7 @@ class Network:
     async def _close(self) -> None:
         """Close the sockets, and wait briefly for queued frames to be sent.
 
-        The heartbeat socket and the authentication gate have already been closed.
+        Close the heartbeat socket and the `Gate` before calling this method.
         """
         self._is_open = False
         if not self._loop.is_closed():  # otherwise the tasks have ended with the loop
@@ -261,7 +267,7 @@ class Network:
         return {**self.gate.counts(), **self._transport.dropped}
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
+        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
         self._transport.catch_up()
 
     # --- effects ------------------------------------------------------------------------------------------------------
@@ -358,12 +364,12 @@ def _has_hostname(endpoint: str) -> bool:
 
 
 def _heartbeat_endpoint(requested: str, inbox: str) -> str:
-    """Return the endpoint for publishing heartbeats.
+    """Return the endpoint on which the node publishes heartbeats.
 
-    Its port is the configured port plus 1. If no port is configured, its port is 0, which selects any free port.
+    The heartbeat port is the configured port plus 1. If no port is configured, it is 0, which selects any free port.
 
     Raises:
-        BindFailed: The configured port is the highest possible one.
+        BindFailed: The configured port is 65535, so the next port does not exist.
     """
     host, port = parse_endpoint(inbox) or ("", 0)
     _, requested_port = parse_endpoint(requested) or ("", 0)

@@ -1,15 +1,14 @@
-"""Outgoing connections: one send-only DEALER socket per member, and temporary ones for addresses such as seeds.
+"""Outgoing connections: one send-only DEALER socket per member, and temporary sockets for other addresses such as
+seeds.
 
-A handshake costs milliseconds of CPU time. So a connection is opened only when there is a frame to send, and a
-temporary connection is reused if its peer becomes a member.
+A connection is opened only when there is a frame to send, because a handshake costs milliseconds of CPU time. If the
+peer of a temporary connection becomes a member, that connection is reused.
 
-A DEALER queues frames while it is disconnected, and may deliver them to the next process on the same port. Each frame
-names its receiver, and the receiving engine checks that. The only reply that is expected on these sockets is
-`Rejected`, from a node of another cluster or version. All other input is dropped.
+Sending never blocks. If a socket's queue is full, the frame is dropped and counted. The engine resends the messages
+that must not be lost.
 
-Sending never blocks. If a queue is full, the frame is dropped and counted, and the link resends reliable messages.
-
-There is one socket per member, and at most `TEMPORARY_CONNECTIONS_MAX_COUNT` temporary ones.
+The only expected reply on these sockets is `Rejected`, which a node of another cluster or version sends. All other
+input is dropped.
 """
 
 from __future__ import annotations
@@ -60,6 +59,8 @@ class _Dealer:
     def send(self, data: bytes) -> bool:
         """Send a frame, and return False if the queue is full."""
         try:
+            # A DEALER queues frames while it is disconnected, and may deliver them to the next process on the same
+            # port. That is safe, because each frame names its receiver and the receiving engine checks that name.
             self._socket.send(data)
         except zmq.Again:
             return False
@@ -83,7 +84,7 @@ class PeerConnections:
     """The outgoing connections of one node, on the running event loop.
 
     Args:
-        tag: The cluster tag.
+        tag: The bytes that identify the cluster in every frame.
         keyring: The keys for connecting to members.
         on_rejected: Called once for each endpoint whose node has another cluster name, version or secret.
     """
@@ -118,7 +119,7 @@ class PeerConnections:
         """Register a member, or change its endpoint. The connection is opened when the first frame is sent.
 
         Args:
-            key: The member's `MemberInfo.secret_id`.
+            key: The id of the member's encryption key (`MemberInfo.secret_id`).
         """
         existing = self._peers.get(incarnation)
         if existing is not None and existing.endpoint == endpoint:
@@ -171,7 +172,8 @@ class PeerConnections:
     def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to an endpoint without knowing which node listens there.
 
-        The encryption key of the receiver is unknown too, so the frame is sent once with each key.
+        This node does not know which encryption key the receiver uses. So it sends one copy of the frame for each key
+        in its keyring.
         """
         for key in self._keyring.marks:
             address = endpoint, key
@@ -239,9 +241,10 @@ class PeerConnections:
                 self._drop("receiver is slow")
 
     def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
-        """Discard a reply that arrived on a send-only connection.
+        """Handle a reply that arrived on a connection that is normally used only for sending.
 
-        If the reply rejects this node, report the rejection.
+        If the reply says that the peer rejects this node, call `on_rejected`. Any other reply is only counted as
+        dropped.
         """
         if not parts:
             return

@@ -1,12 +1,13 @@
-"""Sharing one configured port among the nodes of a host.
+"""Share one configured port among the nodes of a host.
 
-All processes of an application, such as the workers of a web server, read the same `bind` setting, but only one can
-bind the port. The first node binds it, and the others use free ports, which members learn from one another. Only a node
-that joins from another host needs the configured port, and any local node can answer it. When the node that holds the
-port stops, another one binds it in addition to its own.
+All processes of an application, such as the workers of a web server, read the same `bind` setting. Only the first node
+can bind that port, so the other nodes use free ports. This works because the configured port is needed only for joining
+from another host. After joining, a node learns the ports of all members.
 
-The holder records the port in its entry in the runtime directory. If any other program holds the port, that is an
-error.
+When the node that holds the configured port stops, another local node binds that port too.
+
+The node that holds the port records this in the runtime directory. If the port is in use without such a record, another
+program holds it, and startup fails.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from collections.abc import Callable, Iterable
 from ...cluster.directory import NodeEntry, parse_endpoint
 
 REGISTRATION_WAIT_S = 1.0
-"""If the configured port is in use, how long to wait for another node on this host to register as its user.
+"""Time to wait, if the configured port is in use, for proof that another node on this host holds the port.
 
-The wait is needed because a node binds its port before it registers in the runtime directory.
+The proof is that node's entry in the runtime directory. A node writes its entry shortly after it binds the port.
 """
 POLL_INTERVAL_S = 0.02
 

@@ -42,17 +42,15 @@ LINGER_MS = 200
 RECONNECT_MS = (100, 300)
 RECONNECT_MAX_MS = 5_000
 CONNECT_TIMEOUT_MS = 3_000
+# TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long as the outage
+# lasted. Only Linux and Windows support this limit. On Linux the limit also applies while the peer acknowledges packets
+# but reads nothing, as a stopped process does.
 UNACKED_TIMEOUT_MS = 3_000
-"""Time without a TCP acknowledgement after which a connection is closed and opened again.
-
-TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long as the outage
-lasted. Only Linux and Windows support this limit. On Linux the limit also applies while the peer acknowledges packets
-but reads nothing, as a stopped process does.
-"""
+"""Time after which a connection is closed and reopened if the peer has not acknowledged the TCP data that was sent."""
 HANDSHAKE_MS = 5_000
 BACKLOG = 1_024
 SKIP_BATCH_COUNT = 100
-"""Maximum number of excess parts of a multipart message that a single call of `MessageReader.read` discards."""
+"""Maximum number of message parts that one call of `MessageReader.read` discards if a message has too many parts."""
 CONNECTIONS_MAX_COUNT = 10_000
 """Maximum number of connections whose file descriptors a `MessageReader` caches."""
 _HANDSHAKE_FAILED = (
@@ -98,7 +96,7 @@ def bind(socket: Socket, endpoint: str, error_prefix: str) -> str:
     """Bind a socket, and return the bound endpoint with its actual port.
 
     Args:
-        error_prefix: The beginning of the error message, which the endpoint follows.
+        error_prefix: The text before the endpoint in the error message, such as "can't listen at".
 
     Raises:
         BindFailed: The address is in use, or does not belong to this host.
@@ -222,17 +220,18 @@ def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
 
 
 class MessageReader:
-    """Reads the multipart messages of a socket, without letting a message with very many parts block the loop.
+    """A reader of multipart ZeroMQ messages that keeps a message with very many parts from blocking the event loop.
 
-    Excess parts are discarded over several calls. A sender of very many parts is marked to be disconnected.
+    If a message has too many parts, the extra parts are discarded in small batches, one batch per call of `read`.
 
     Args:
-        parts_max: The expected number of parts. One more is returned if there are too many.
-        inflow: Records each message for its connection. The first part must be the routing id.
-        identify_sender: Whether to look up the authenticated user of each message.
+        parts_max: The expected number of parts. For a longer message, `read` returns `parts_max + 1` parts.
+        inflow: The tracker that counts the messages of each connection. If it is given, the first part of each message
+            must be the routing id.
+        identify_sender: Whether to look up the authenticated user id of each message's sender.
 
     Attributes:
-        user: The authenticated user of the last message, or "" if there is none.
+        user: The authenticated user id of the last message's sender, or "" if there is none.
     """
 
     def __init__(self, parts_max: int, inflow: Inflow | None = None, *, identify_sender: bool = False) -> None:
@@ -286,6 +285,7 @@ class MessageReader:
             if not socket.getsockopt(zmq.RCVMORE):
                 self._has_excess_parts = False
                 return
+        # The message has very many parts, so disconnect its sender.
         if self._inflow is not None:
             self._inflow.mark_for_disconnect(self._descriptor)
 

@@ -49,13 +49,11 @@ def _ignore_rejection(endpoint: str, reason: str) -> None:
 class Transport:
     """The component that sends and receives the frames of one node over ZeroMQ sockets.
 
-    It owns all sockets except those for publishing heartbeats and for authentication, which the heartbeat thread uses.
-
     Args:
         cluster: The cluster name. Frames from other clusters are rejected.
-        on_frame: Called on the event loop with each frame, and with whether more frames are waiting.
-        on_lost: Called with each member whose established connection was lost. That member may still be alive.
-        on_rejected: See `PeerConnections`.
+        on_frame: Called on the event loop with each frame and a flag that is true if more frames are waiting.
+        on_lost: Called when the connection to a member is lost. That member may still be alive.
+        on_rejected: Called with the endpoint and the reason when another node rejects this node.
         keyring: The keys for admitting peers and for connecting to them.
     """
 
@@ -77,6 +75,7 @@ class Transport:
         self._rng = rng
         self._on_lost = on_lost
         self._on_rejected = on_rejected
+        # The transport owns all sockets except the heartbeat publisher and the gate's, which the heartbeat thread uses.
         self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = DropCounter()
         self._routing_ids: dict[Incarnation, bytes] = {}  # by client, least recently active first
@@ -88,17 +87,17 @@ class Transport:
         return self._drop.counts
 
     def catch_up(self) -> None:
-        """Read all heartbeats that have arrived now, instead of waiting for the next periodic read."""
+        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
         for subscriber in self._subscribers.values():
             subscriber.catch_up()
 
     def open(self, endpoint: str, local: Incarnation) -> str:
         """Bind the socket that receives frames, and return its endpoint with the actual port.
 
-        `listen` starts the reading.
+        No frames are read until `listen` is called.
 
         Args:
-            local: This node's incarnation, used as the sender of rejections.
+            local: This node's incarnation. It appears as the sender when this node replies to reject a peer.
 
         Raises:
             BindFailed: The address is in use, or does not belong to this host.
@@ -183,7 +182,7 @@ class Transport:
     def connect(self, member: MemberInfo) -> None:
         """Prepare to send frames to a member, and subscribe to its heartbeats.
 
-        For a known member, update its endpoints.
+        If the member is already connected, update its endpoints.
         """
         if self._is_open:
             self._routing_ids.pop(member.incarnation, None)

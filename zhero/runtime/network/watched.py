@@ -32,9 +32,8 @@ class WatchedSocket:
 
     Args:
         read: Reads and handles one message. It raises `zmq.Again` if no message is waiting.
-        batch_s: The time to wait after a read, before all messages that arrived meanwhile are read together. A wake-up
-            costs several times as much as reading a small message.
-        inflow: Counts how often the socket was read until it was empty.
+        batch_s: The pause after each read. Messages that arrive during the pause are read together afterwards.
+        inflow: A tracker whose `drain_count` is increased each time all waiting messages have been read.
     """
 
     def __init__(
@@ -134,14 +133,14 @@ class WatchedSocket:
         self.drain()
 
     def _batch(self, has_read: bool) -> None:
-        """Decide when to read the socket next.
+        """Decide when to read the socket next. `has_read` is true if the last read returned any message.
 
-        While messages keep arriving, a timer triggers the reads, so that messages are read in batches. Otherwise the
-        next incoming message triggers a read.
+        If it did, read again after `batch_s` seconds. Otherwise read as soon as the next message arrives.
         """
         if self._scheduled is not None or not self._is_reading:
             return
         if has_read:
+            # Batching pays off, because a wake-up costs several times as much as reading a small message.
             self._scheduled = self._loop.call_later(self._batch_s, self._drain_scheduled)
         if has_read is not self._is_batching:
             self._is_batching = has_read
