@@ -44,9 +44,10 @@ class _TransactionJobs:
 
 @dataclass
 class _DeferredJobs:
-    """The jobs of a session that has committed, which must wait until the enclosing transactions commit too.
+    """The jobs of a committed session that are not enqueued yet, because an outer transaction is still open.
 
-    `uncommitted` is the number of connections whose outer transaction must still commit before the jobs are enqueued.
+    An outer transaction is a transaction that the application began directly on one of the session's connections.
+    `uncommitted` is the number of outer transactions that must still commit.
     """
 
     jobs: list[PreparedJob]
@@ -65,8 +66,8 @@ def enqueue_after_commit(
 ) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
-    If the job cannot be submitted at that time, for example because no node is running, `commit()` raises that error
-    although the data is committed.
+    The enqueue can fail after the commit, for example because no node is running. In that case the data stays
+    committed, and `commit()` raises the enqueue error.
 
     Example:
         ```python
@@ -113,10 +114,8 @@ def _before_commit(session: Session) -> None:
 
 
 def _is_aborted(connection: Connection) -> bool:
-    """Return whether the connection is in a PostgreSQL transaction in which a statement has failed.
-
-    PostgreSQL rolls such a transaction back at COMMIT, and reports no error.
-    """
+    """Return whether the connection is in a PostgreSQL transaction in which a statement has failed."""
+    # PostgreSQL rolls such a transaction back at COMMIT and reports no error, so the commit would seem to succeed.
     if connection.dialect.name != "postgresql" or connection.closed or connection.invalidated:
         return False
     info = getattr(connection.connection.driver_connection, "info", None)
@@ -181,7 +180,10 @@ def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed
 
 
 def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
-    """Record that one connection has committed. Return the jobs that now wait for no other connection to commit."""
+    """Record that a database connection has committed the transaction for which the jobs in `committed` were waiting.
+
+    Return the jobs that can now be enqueued, because all the transactions that they waited for have committed.
+    """
     for deferred in committed:
         deferred.uncommitted -= 1
     return [job for deferred in committed if not deferred.uncommitted for job in deferred.jobs]
@@ -190,7 +192,7 @@ def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
 class _OuterTransaction:
     """A transaction that the application began directly on a connection, and not through a session.
 
-    This object holds the jobs of those sessions until the connection itself commits.
+    Sessions can run inside this transaction. This object holds their jobs until the connection commits.
     """
 
     def __init__(self, connection: Connection) -> None:

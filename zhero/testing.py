@@ -1,8 +1,10 @@
 """`TestNode`, an isolated node with a controllable clock for an application's tests.
 
-`TestNode.advance` jumps from one due time to the next and runs the jobs that are due, so a week of delays, retries and
-schedules takes milliseconds. The engine and the executor are the ones used in production; only the clock differs. Task
-code still takes real time, and the clock runs normally between calls of `advance`.
+`TestNode.advance` moves the clock from one job's due time to the next, and runs each job. A test can therefore simulate
+a week of delays, retries and schedules in milliseconds.
+
+Apart from the clock, the node runs the same code as in production. Task functions still take real time to run. Between
+calls of `advance`, the clock runs at normal speed.
 """
 
 from __future__ import annotations
@@ -45,13 +47,11 @@ T = TypeVar("T")
 FINAL_EVENT_KINDS = frozenset(
     {"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"}
 )
+# A job whose wait has just ended resumes only in the next iteration. One iteration without work thus proves nothing.
 IDLE_ITERATIONS = 3
-"""The number of consecutive event loop iterations without work after which the node counts as idle.
-
-One iteration is not enough, because a job that is waiting needs an iteration to wake up.
-"""
+"""The number of consecutive event loop iterations without work after which the test node counts as idle."""
 SPIN_COUNT = 50
-"""How many times the test node checks whether it is idle before it starts to sleep `POLL_S` between checks."""
+"""The number of idle checks that `TestNode` makes without sleeping. After that, it sleeps `POLL_S` between checks."""
 POLL_S = 0.001
 EVENTS_MAX_COUNT = 1_000_000
 LIST_TIMEOUT_S = 10.0
@@ -60,8 +60,8 @@ LIST_TIMEOUT_S = 10.0
 class TestNode(Node):
     """A node for a single test. It runs alone, writes no journal, and has a clock that the test can advance.
 
-    Other nodes and clients cannot find it, regardless of the project's settings; the remaining settings still apply.
-    Results do not expire, except for tasks with `result_ttl=0`.
+    The node ignores the project's cluster and network settings, so other nodes and clients cannot find it. The
+    project's other settings still apply. Job results do not expire, except for tasks with `result_ttl=0`.
 
     Example:
         ```python
@@ -76,11 +76,12 @@ class TestNode(Node):
         name: The name of the node.
         workers: The number of jobs that run at once. With 0, no job runs, so that you can inspect the queue with
             `all_jobs` or `enqueued`.
-        now: The initial time, as an aware `datetime`. `advance` moves it forward, and `run_at` is relative to it. With
-            None, the node starts at the real time, and `run_at` stays relative to the real time even after `advance`.
+        now: The initial time of the node's clock, as a `datetime` with a time zone. With None, the clock starts at the
+            real time. If `now` is given, a job's `run_at` is compared with the node's clock. Otherwise `run_at` is
+            compared with the real time, even after `advance`.
         middleware: Middleware for enqueues and runs, as for `Node`.
-        inline: Whether an enqueue call returns only after the job, and all jobs that the job enqueues, have finished.
-            Jobs that are due later still wait.
+        inline: If True, an enqueue call waits until its job has finished, together with any jobs that the job enqueues.
+            The call does not wait for jobs that are due later.
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
@@ -120,8 +121,9 @@ class TestNode(Node):
     def start(self) -> None:
         """Start the node for a synchronous test.
 
-        Tasks that are plain functions run in the calling thread, while it waits for a job or advances the clock. They
-        can therefore see the test's uncommitted database transaction.
+        Synchronous task functions run in the test's own thread, whenever the test waits for a job or advances the
+        clock. Because they run in that thread, they use the test's database connection and can see its uncommitted
+        data.
         """
         test_thread = CallerThread()
         super().start()
@@ -138,32 +140,37 @@ class TestNode(Node):
         self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """Block until the future completes. If this is the thread that started the node, run jobs while waiting."""
+        """Block until the future completes, and return its result.
+
+        If the caller is the thread that started the node, that thread runs synchronous jobs while it waits.
+        """
         return future.result(timeout) if self._test_thread is None else self._test_thread.wait(future, timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the node's event loop and return its result. The calling thread can run jobs meanwhile."""
+        """Run a coroutine on the node's event loop, block until it has finished, and return its result.
+
+        If the caller is the thread that started the node, that thread runs synchronous jobs while it waits.
+        """
         return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
 
     def _clock(self) -> Clock:
         return Clock(start_at_ms=self._start_at_ms)
 
     def wall_ms(self) -> float:
-        """Return the current time in milliseconds, which is used to convert `run_at` to a delay.
+        """Return the current time, in milliseconds since the Unix epoch, for converting a job's `run_at` to a delay.
 
-        This is the time of the test's clock if `now` was given, and the real time otherwise.
+        If the node was created with the argument `now`, return the time of the node's clock. Otherwise return the real
+        time.
         """
         return super().wall_ms() if self._start_at_ms is None else self._running().clock.now_ms()
 
     def time_of_day_ms(self) -> int:
-        """Return the time that schedules use, which `advance` moves forward."""
+        """Return the time of the test node's clock, in milliseconds since the Unix epoch."""
         return self._running().clock.now_ms()
 
     def _specs(self) -> list[TaskSpec]:
-        """Return the task descriptions, changed so that results are kept for as long as possible.
-
-        Otherwise, advancing the test's clock would make results expire.
-        """
+        """Return the descriptions of the node's tasks, with `result_ttl` raised to the maximum unless it is 0."""
+        # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
         return [
             replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()
         ]
@@ -171,12 +178,12 @@ class TestNode(Node):
     async def advance(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
-        This includes retries, runs of periodic tasks, and jobs that other jobs enqueue. A job that waits for the result
-        of a job that is due later keeps waiting.
+        The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue. A running job may
+        wait for the result of a job that is due after the new time. This method does not wait for such a job.
 
         Args:
             seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.
-            timeout: The real time, in seconds, that the jobs of any one due time may take.
+            timeout: How long to wait for the jobs to finish after each step of the clock, in seconds of real time.
 
         Returns:
             One event for each job that finished, in order. Each has `name`, `kind` (such as "succeeded" or "failed")
@@ -211,16 +218,17 @@ class TestNode(Node):
         return self.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
     def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
-        """Return the arguments of the waiting jobs, oldest first. With `workers=0`, these are all enqueued jobs.
+        """Return the arguments of each job that is in the queue, oldest job first.
 
-        Scheduled runs of periodic tasks are left out. Call this from any thread except the node's event loop.
+        If the node has `workers=0`, no job runs, so the list has every job that was enqueued. Scheduled runs of
+        periodic tasks are left out. Do not call this method on the node's event loop.
 
         Args:
-            name: a task or its name; by default, all tasks.
+            name: A task or its name, to list only the jobs of that task. By default, the jobs of all tasks are listed.
 
         Raises:
-            TaskNotFound: the node has no such task.
-            RuntimeError: called on the node's event loop; use `await node.all_jobs()` there.
+            TaskNotFound: The node has no such task.
+            RuntimeError: The method was called on the node's event loop. Use `await node.all_jobs()` there.
         """
         driver = self._running()
         if driver.is_on_loop:
@@ -237,10 +245,8 @@ class TestNode(Node):
         return [dict(job.params) for job in ordered]
 
     def _record_enqueue(self, call: Call) -> None:
-        """Record the order in which jobs are enqueued.
-
-        The order cannot be derived from the job ids, because the application can choose its own ids.
-        """
+        """If `call` enqueues jobs, record their ids, so that `enqueued` can list the jobs oldest first."""
+        # The order cannot be derived from the job ids, because the application can choose its own ids.
         if isinstance(call, Enqueue):
             with self._lock:
                 self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
@@ -275,10 +281,11 @@ class TestNode(Node):
         return future
 
     def _runs_inline(self, call: Call) -> bool:
-        """Return whether this call must wait until its jobs have run. With `inline=True`, enqueue calls must do so.
+        """Return whether the request `call` must wait until the jobs that it enqueues have run.
 
-        An enqueue call from inside a job does not wait, because the test's own enqueue call already waits for all jobs.
+        The result is True for an enqueue request from outside a job, if the node was created with `inline=True`.
         """
+        # A request from inside a job need not wait, because the test's own enqueue call already waits for all jobs.
         return self._inline and isinstance(call, Enqueue) and not _current_job_id()
 
     def _count_pending_calls(self, job_id: str, delta: int) -> None:
@@ -288,7 +295,7 @@ class TestNode(Node):
                 del self._pending_calls[job_id]
 
     async def _wait_until_idle(self, driver: Driver, timeout: float) -> int:
-        """Wait until the node is idle, and return the next due time on the node's clock."""
+        """Wait until no job can make progress, and return the next time on the node's clock at which work is due."""
         deadline_s, idle_count = time.monotonic() + timeout, 0
         for poll in itertools.count():
             next_ms = driver.idle_until_ms()
@@ -304,7 +311,7 @@ class TestNode(Node):
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
     async def _has_runnable_job(self) -> bool:
-        """Return whether any running job can make progress. A job that waits for a reply from the node cannot."""
+        """Return whether any running job is doing work, as opposed to waiting for a reply from the node."""
         if not await self.queue_length("processing"):
             return False
         return any(not self._pending_calls[job.id] for job in await self._running_jobs())

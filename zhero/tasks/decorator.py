@@ -1,9 +1,11 @@
-"""The `@zhero.task` decorator, and `task_from`, which also accepts tasks defined as dicts or plain objects.
+"""The `@zhero.task` decorator, and the function `task_from`, which creates a task from a dict or a plain object.
 
-The overloads give type checkers the parameter and result types of a decorated function. Like `Signature`, they
-recognize a calling convention by the names of the first parameters. The result of a coroutine function is its awaited
-value, and the result with `scope="all"` is an `Outcomes`. The arguments of a function that takes one `params` dict are
-not type checked.
+The decorator has many overloads, which give type checkers the parameter types and the result type of a task:
+
+- The names of the function's first parameters, such as `api` or `params`, select the overload.
+- For a coroutine function, the result type is the type of the awaited value.
+- For a broadcast task (`scope="all"`), which runs on every node, the result type is `Outcomes`.
+- If the function takes all arguments as one `params` dict, the arguments are not type checked.
 """
 
 from __future__ import annotations
@@ -62,9 +64,9 @@ class MethodFunction(Protocol[P, C_co]):
 
 
 class TaskOptions(TypedDict, total=False):
-    """The keyword options of `@zhero.task`, which the `Task` class documents.
+    """The types of the keyword options of `@zhero.task`. The `Task` class documents each option.
 
-    `scope` is declared separately, because its value changes the result type of the task.
+    The option `scope` is not listed here. The decorator's overloads declare it, because it changes the result type.
     """
 
     name: str
@@ -130,9 +132,9 @@ class _DecoratorBase:
 
 
 class BroadcastTaskDecorator(_DecoratorBase):
-    """The type of the decorator `zhero.task(scope="all", ...)`.
+    """The type of the decorator `zhero.task(scope="all", ...)`, which defines a broadcast task.
 
-    A job of such a task runs on every node, so its result is an `Outcomes` with one entry for each node.
+    A broadcast task runs on every node. Its result is an `Outcomes` mapping with one entry for each node.
     """
 
     @overload

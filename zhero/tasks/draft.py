@@ -21,14 +21,13 @@ _DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
 
 
+# Cached, because a program passes the same few sets of field names many times.
 @functools.lru_cache(maxsize=128)
 def _normalize_names(*fields: str) -> tuple[str, ...]:
     """Convert the field names that were passed to `Node.task` to snake_case.
 
-    The result is cached, because a program uses the same few sets of names many times.
-
     Raises:
-        ValueError: A field is unknown, or is given twice, as with `run_at` and `runAt`.
+        ValueError: A field is unknown, or is given in two spellings, such as `run_at` and `runAt`.
     """
     return tuple(options.normalize_names(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
 
@@ -52,7 +51,7 @@ class Draft:
             aliases `runAt`, `runIn` and `toAnnounce` are also accepted.
 
     Raises:
-        TaskNotFound: No task has that name.
+        TaskNotFound: No task has the name that is given in `fields`.
         ParamsInvalid: A field is unknown or invalid, the name is missing, or the arguments do not match the task.
     """
 
@@ -106,7 +105,9 @@ class Draft:
         return self._job
 
     async def run(self) -> Any:
-        """Run the task immediately in this process, without a queue. `run_at` and the task's scope are ignored.
+        """Run the task immediately in this process, without a queue.
+
+        The task runs only in this process even if it is a broadcast task. The draft's start time is ignored.
 
         Returns:
             The task's return value. An exception raised by the task propagates to the caller.

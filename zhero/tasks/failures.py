@@ -1,7 +1,7 @@
 """The `retry_on` and `discard_on` options, which decide whether a failed job may run again.
 
-An exception is classified where it is raised (on the event loop, in a thread or in a child process), because later code
-receives only the exception's text and not its class.
+The exception's class is compared with these options in the thread or process that runs the task. The comparison cannot
+be done later, because only the text of the exception is sent on from there.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ Call = Callable[[dict[str, Any]], Any]
 
 
 def with_retry_policy(call: Call, definition: TaskDefinition) -> Call:
-    """Wrap `call` so that it raises `NonRetryable` for exceptions after which the job must not be retried."""
+    """Return a wrapper of `call` that applies the task's `retry_on` and `discard_on` options.
+
+    If `call` raises an exception that these options exclude from retries, the wrapper raises `NonRetryable` instead.
+    """
     retry_on, discard_on = definition.retry_on, definition.discard_on
     if retry_on is None and not discard_on:
         return call

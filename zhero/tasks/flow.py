@@ -1,11 +1,7 @@
 """Workflows: graphs of jobs in which some jobs depend on the results of others.
 
-A `Flow` collects steps in memory and sends them all in one call. The cluster accepts all steps or none; see
-`core/dispatch/flows.py` for how it runs them.
-
-For type checkers, `Flow.add` returns the task's result type, so that passing the result to another step is type
-checked. At runtime it returns a `FlowStep`. A task that returns None has no result to pass on, so for such a task type
-checkers see the `FlowStep` and its `then` method.
+A `Flow` collects steps in memory and sends them to the cluster in one call. The cluster accepts either all steps or
+none. `core/dispatch/flows.py` contains the code that runs the steps.
 """
 
 from __future__ import annotations
@@ -78,9 +74,10 @@ class _StepDraft:
         task: The name of the task.
         local_task: The task object, or None if the task was given by name.
         params: The arguments that are plain values.
-        inputs: For each argument that comes from other steps, their indexes and whether they form a list.
-        after: The indexes of the steps that must finish first.
-        each: For a step from `Flow.map`, the parameter that receives each element. Otherwise empty.
+        inputs: The arguments that are results of other steps, by parameter name. Each value has the indexes of those
+            steps, and a flag that is True if the argument is a list of results.
+        after: The indexes of the steps that must finish before this step starts.
+        each: For a step from `Flow.map`, the name of the parameter that receives each list element. Otherwise empty.
         always: Whether the step runs even if an earlier step fails.
         retries: Overrides the task's `retries`.
     """
@@ -142,6 +139,9 @@ class Flow:
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
+    # At runtime, `add` always returns a `FlowStep`. The overloads declare the task's result type instead, so that a
+    # type checker can check a result that is passed to another step. A task that returns None has no result to pass.
+    # For such a task, the first overload declares `FlowStep`, so that the caller can use `then`.
     @overload
     def add(self, task: FunctionTask[Q, P, Any, None], *args: P.args, **kwargs: P.kwargs) -> FlowStep: ...
     @overload
@@ -164,16 +164,16 @@ class Flow:
         Two keyword arguments configure the step instead of being passed to the task:
 
         - `retries` overrides the task's number of retries.
-        - `run_on` is "succeeded" (the default) to run the step only if its dependencies succeed, or "ended" to run it
-          in any case. After a failure, an "ended" step runs after all other steps and receives None for each missing
-          result.
+        - `run_on="succeeded"` (the default) runs the step only if the steps that it depends on have succeeded.
+        - `run_on="ended"` runs the step even if another step has failed. In that case the step runs after all other
+          steps, and receives None in place of each missing result.
 
         Args:
             task: A task or its name. Options set with `Task.options` apply to the job, but `id`, `run_at` and `unique`
                 are not allowed.
-            *args: Positional arguments for the task. A value returned by `add` or `map`, or a list of such values, is
-                replaced by the corresponding results.
-            **kwargs: Keyword arguments for the task, with the same replacement.
+            *args: Positional arguments for the task. An argument can be a placeholder that `add` or `map` returned, or
+                a list of placeholders. The task then receives the results of those steps.
+            **kwargs: Keyword arguments for the task. They can be placeholders too.
 
         Returns:
             A placeholder (`FlowStep`) for the result of the job.
@@ -194,8 +194,9 @@ class Flow:
 
         Args:
             task: A task or its name.
-            *items: The placeholder of a list, or a list of placeholders. Each job receives one element as its first
-                argument. If the task is given by name, pass the list as a keyword argument instead:
+            *items: Exactly one value that provides the list. Pass the placeholder that `add` or `map` returned for a
+                step whose result is a list, or pass a list of placeholders. Each job receives one element as its first
+                argument. If the task is given by name, pass this value as a keyword argument instead:
                 `flow.map("read_page", page=pages)`.
             retries: Overrides the task's number of retries.
             **kwargs: Other arguments, which every job receives.
@@ -204,7 +205,7 @@ class Flow:
             A placeholder for the list of results, in the order of the elements.
 
         Raises:
-            ParamsInvalid: There is not exactly one list, or the arguments do not match the task.
+            ParamsInvalid: No list or several lists were given, or the arguments do not match the task.
         """
         name = task if isinstance(task, str) else task.name
         results = {key: value for key, value in kwargs.items() if _steps_in(value)}
@@ -219,14 +220,13 @@ class Flow:
         if items and not _steps_in(items[0]):
             raise ParamsInvalid(
                 f"task {name}: flow.map takes a value returned by flow.add, not an ordinary list. For an ordinary "
-                "list, write "
-                f"[flow.add({name}, item) for item in items]; a step that is given these values receives a list of "
-                "their results"
+                f"list, write [flow.add({name}, item) for item in items]. You can pass the resulting list to a later "
+                "step, which then receives the results of all these jobs"
             )
         return self._add(task, items, kwargs, each, retries, "succeeded")
 
     def then(self, first: Any, second: Any) -> None:
-        """Make one step start only after another, without passing it the result.
+        """Make the step `second` wait until the step `first` has finished. No result is passed between them.
 
         Args:
             first: The step that must finish first, as returned by `add` or `map`.
@@ -285,13 +285,13 @@ class Flow:
         """Enqueue the workflow and wait until the cluster has accepted it. Either all steps are accepted or none is.
 
         Returns:
-            A handle to the job that represents the workflow. Its result is the result of the last step added, not
-            counting steps with `run_on="ended"`. If a step fails permanently, the job fails and names that step; steps
-            that do not depend on the failed step still run.
+            A handle to the job that represents the workflow. The job's result is the result of the step that was added
+            last; steps with `run_on="ended"` are ignored for this purpose. If a step fails permanently, the job fails
+            with an error that names the step. Steps that do not depend on the failed step still run.
 
         Raises:
             ParamsInvalid: The workflow is empty, has a dependency cycle, has too many steps, or has an invalid step.
-            TaskNotFound: No node has the task of a step.
+            TaskNotFound: A step uses a task that no node defines.
             ZheroError: Any other error that `Task.enqueue` raises.
         """
         node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
@@ -372,10 +372,11 @@ class Flow:
 
 
 def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
-    """Find the workflow steps in a task argument.
+    """Return the workflow steps whose results a task argument refers to.
 
     Returns:
-        The steps, and whether the argument is a list. None if the argument is an ordinary value.
+        A pair: the steps, and whether `value` is a list of steps instead of a single step. None if `value` refers to no
+            step.
     """
     if isinstance(value, FlowStep):
         return [value], False

@@ -1,7 +1,7 @@
-"""Validation of calls from clients against the tasks of this node, before anything is queued.
+"""Validation of the job arguments that a client sends to this node, before the jobs are queued.
 
-A client may know a task only by name, so it cannot check the arguments itself. Arguments from the command line are also
-parsed here, according to the task's annotations.
+A client may have only the name of a task and not its function. Such a client cannot check the arguments, so the node
+checks them. The node also converts command-line arguments to the types in the function's annotations.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from .task import Task
 
 
 def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
-    """Validate a client's call, and return the call with its command-line argument values parsed.
+    """Check the task arguments in a client's enqueue or pause request against the task's function.
 
-    Arguments for a task that this node does not have cannot be checked here, and pass through unchanged.
+    Return the request, with its command-line arguments converted from text to their annotated types. If this node does
+    not have the task, the arguments are returned unchecked.
 
     Raises:
         ParamsInvalid: The arguments do not match the task.
@@ -42,10 +43,8 @@ def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -
 
 
 def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
-    """Raise `ParamsInvalid` if a client tries to store a schedule that has sensitive arguments.
-
-    The client cannot check this itself if it knows the task only by name.
-    """
+    """Raise `ParamsInvalid` if a client tries to store a schedule with an argument that the task marks as sensitive."""
+    # The node must check this, because a client that has only the task's name does not have its `sensitive` option.
     for _, encoded in call.jobs:
         params = _decode_params(encoded)
         match params:

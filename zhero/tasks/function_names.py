@@ -1,7 +1,10 @@
-"""Identification of a task's function across processes: by its importable name, and by its source file and code.
+"""Names and hashes with which different processes can recognize the same task function.
 
-A module that runs as the program, or is loaded by path, gets the name under which the project would import it. That
-name still depends on how the process was started, so the cluster compares file name and code (`identify_code`).
+`function_name` returns the name under which the function can be imported. For a script or a file that is loaded by
+path, it derives the module name from the file's path in the project.
+
+The import name can differ between processes that were started in different ways. The cluster therefore also compares
+the function's file name and a hash of its code, which `identify_code` returns.
 """
 
 from __future__ import annotations
@@ -37,8 +40,8 @@ def function_name(function: object) -> str:
 def identify_code(function: object) -> tuple[str, str]:
     """Return the name of the function's source file, and a hash of the function's code.
 
-    Both values are the same however the function was imported. The file name is empty for code that has no file, as in
-    a notebook or with `python -c`.
+    Neither value depends on how the function was imported. The file name is empty if the function has no source file,
+    for example in a notebook or with `python -c`.
     """
     while isinstance(function, partial):
         function = function.func

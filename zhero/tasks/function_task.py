@@ -1,11 +1,13 @@
 """Tasks that are created from a function or a method.
 
-Such a task still behaves like its function. It can be called directly, and `inspect`, `unittest.mock` and frameworks
-that detect coroutine functions see the function's attributes. It is pickled by name, so it can be passed to a process
-pool.
+Such a task still behaves like its function:
 
-A decorated method becomes a task when it is accessed on an object, and its parameters are those after `self`. Each
-process creates its own object and passes the bound task to its node:
+- It can be called directly.
+- It has the function's attributes, so `inspect`, `unittest.mock` and web frameworks treat it as that function.
+- It can be pickled, for example to pass it to a process pool.
+
+If you decorate a method, `obj.method` is a task that is bound to `obj`. The job's arguments do not include `self`. Each
+process creates its own object, and passes the bound task to its node:
 
     class Mailer:
         @zhero.task
@@ -43,7 +45,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class _FunctionAttribute:
-    """A descriptor that forwards an attribute of a task to the attribute with the same name on the task's function."""
+    """A descriptor with which a task exposes an attribute of its function, such as `__code__`, as its own attribute."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -93,9 +95,9 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return cast("C_co", self._function(*args, **kwargs))
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickle the task by name, like a function.
+        """Pickle the task as a reference to its importable name, in the way that Python pickles functions.
 
-        A node cannot be pickled, so the unpickled task forgets the node that was chosen with `Task.on`.
+        A node that was chosen with `Task.on` is not included, because nodes cannot be pickled.
         """
         if self._original is not None:
             return self._with_job_options, (self._original, replace(self._job_options, around=()))
@@ -107,7 +109,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         """Run the task inline, without a queue, and return what the function returns.
 
         The arguments are encoded and decoded first, so the function receives what it would receive in a queued job. If
-        the function takes `api`, it receives the node.
+        the function has a first parameter named `api`, that parameter receives the node.
 
         Raises:
             ParamsInvalid: The arguments do not match the function or cannot be encoded.
@@ -138,7 +140,7 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
     """A decorated method that is not bound to an object. Accessing it on an object returns a `FunctionTask`.
 
     Args:
-        function: A function whose first parameter is the object, or a `classmethod`.
+        function: The method to decorate: an ordinary method or a `classmethod`.
     """
 
     def __init__(self, function: Any, fields: Mapping[str, Any], label: str) -> None:
@@ -182,9 +184,9 @@ class _UnboundMethodSignature(Signature):
         self.takes_api = self.takes_dict = False
         owner, _, name = method.rpartition(".")
         self._message = (
-            f"task {task}: {method} is a method and needs an object. Create one, as in `obj = {owner}(...)`. Then use "
-            f"`obj.{name}` both to enqueue and in the node's list of tasks. For a classmethod, put @zhero.task above "
-            "@classmethod."
+            f"task {task}: {method} is a method and needs an object. Create one, as in `obj = {owner}(...)`. Then "
+            f"pass `obj.{name}` to the node as a task, and enqueue jobs with `obj.{name}.enqueue(...)`. For a "
+            "classmethod, put @zhero.task above @classmethod."
         )
 
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:

@@ -1,15 +1,15 @@
 """Introspection of task functions: whether they are coroutine functions, and which parameters they take.
 
-Other decorators may be applied between `@zhero.task` and the function. Most of them forward `*args, **kwargs`
-unchanged. But some inject an argument, such as a database session, and some consume one. Python does not expose this,
-yet the arguments of a job must be checked before it is queued. This module therefore searches the decorator's source
+zhero checks a job's arguments before it queues the job, so it needs the parameters that the task's function accepts.
+Another decorator between `@zhero.task` and the function can change those parameters. For example, it may pass a
+database session to the function. `inspect` does not show such changes, so this module searches the decorator's source
 code for these patterns:
 
-    function(session, *args, **kwargs)          injects the first argument; callers cannot pass it
-    function(*args, session=session, **kwargs)  injects `session`; callers cannot pass it
-    kwargs["session"] = ...                     supplies `session`; callers may also pass it
-    kwargs.pop("tenant")                        consumes `tenant`; callers may pass it
-    args[0]                                     needs arguments to be passed by position where possible
+    function(session, *args, **kwargs)          the decorator passes the first argument; callers cannot pass it
+    function(*args, session=session, **kwargs)  the decorator passes `session`; callers cannot pass it
+    kwargs["session"] = ...                     the decorator passes `session`; callers may also pass it
+    kwargs.pop("tenant")                        the decorator reads `tenant`; callers may pass it
+    args[0]                                     the decorator reads by position; zhero passes arguments by position
 
 A decorator that has no source code, or uses another pattern, is assumed to forward all arguments unchanged.
 """
@@ -30,7 +30,7 @@ from ..core.lazy_dataclass import dataclass
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _RECEIVERS = frozenset({"self", "cls", "_self", "_cls", "this", "_"})
-"""A function is treated as a method if its first parameter has one of these names."""
+"""The names of a first parameter that identify a function as a method."""
 
 AnyFunction = Callable[..., Any]
 
@@ -41,7 +41,7 @@ class ParameterList:
 
     Attributes:
         parameters: The parameters that a caller can pass, in positional order.
-        by_position: Whether arguments must be passed by position where possible.
+        by_position: Whether a decorator needs the arguments to be passed by position instead of by keyword.
     """
 
     parameters: list[Parameter]
@@ -75,9 +75,9 @@ def parameters_of(function: AnyFunction) -> ParameterList:
 
 
 def is_coroutine_function(function: AnyFunction) -> bool:
-    """Return whether the callable itself is a coroutine function, or is marked as one.
+    """Return whether the callable is a coroutine function, or is marked with `inspect.markcoroutinefunction`.
 
-    Any function that the callable wraps is ignored.
+    If the callable is a decorator's wrapper, only the wrapper is checked, and not the function that it wraps.
     """
     call_method = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
     return _is_marked(function) or _is_marked(call_method)

@@ -1,4 +1,4 @@
-"""The job context that `zhero.current()` returns inside `task.run()`."""
+"""Running a task directly, without a queue, and providing a job context for `zhero.current()` during that run."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _current(context: Context) -> Generator[None]:
 
 
 def _save(running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
-    """Store a checkpoint of a task that runs without a queue. It is kept in memory until the task returns."""
+    """Store a checkpoint in memory for a task that was called directly. Return a future that is already complete."""
     running.run.checkpoint = state
     saved: concurrent.futures.Future[str] = concurrent.futures.Future()
     saved.set_result("")

@@ -40,9 +40,8 @@ from .unique import with_defaults
 def internals(task: TaskInternals) -> TaskInternals:
     """Return the object that holds the internal state of a task.
 
-    A user's subclass of `Task` can define attributes with any name. To avoid name conflicts, the state of such a task
-    is stored in a separate `Task` object. A task that was made from a function holds its own state, so this function
-    returns that task unchanged.
+    For a task that was made from a function, this object is the task itself. For an instance of a user's subclass of
+    `Task`, it is a separate object, so that the user's attribute names cannot conflict with the internal names.
     """
     return task.__zhero__ or task
 
@@ -62,10 +61,10 @@ class _OverridableProperty(Generic[R]):
 
 
 class TaskInternals:
-    """The state of a task, and the methods that nodes, clients and integrations call on it.
+    """The internal state and internal methods of a task. `Task` inherits from this class and adds the public API.
 
-    `Task` inherits from this class and adds the public API. Call these methods on `internals(task)`, because a user's
-    subclass of `Task` may define attributes with the same names.
+    Write `internals(task).method()` instead of `task.method()`, because a user's subclass of `Task` may define its own
+    attribute with the method's name.
     """
 
     name: str
@@ -84,7 +83,7 @@ class TaskInternals:
 
     @_OverridableProperty
     def spec(self) -> TaskSpec:
-        """The description of this task that is sent to the other members."""
+        """The task's name, schedule, limits and other options that this node sends to the other cluster members."""
         task = internals(self)
         spec = with_param_limits(task._definition.spec, task._signature)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
@@ -93,7 +92,8 @@ class TaskInternals:
     def definition(self) -> TaskDefinition:
         """The parsed options of the task.
 
-        Each task has its own `TaskDefinition` object. Only copies made by `Task.options` or `Task.on` share it.
+        The copies that `Task.options` and `Task.on` make share this object with the original task. Other tasks never
+        share it.
         """
         return internals(self)._definition
 
@@ -153,7 +153,7 @@ class TaskInternals:
             return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def first_param(self) -> str:
-        """Return the name of the function's first positional parameter.
+        """Return the name of the first positional parameter of the task's function.
 
         Raises:
             ParamsInvalid: The function has no positional parameter.
@@ -165,10 +165,10 @@ class TaskInternals:
         return name
 
     def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Check the argument values in `pause(where=...)`, and convert them to types that can be serialized.
+        """Validate the argument values by which `pause(where=...)` selects jobs, and return them in serializable form.
 
         Raises:
-            ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
+            ParamsInvalid: An argument is unknown, is marked as sensitive, or does not match its type annotation.
         """
         task = internals(self)
         unknown = task._signature.describe_unknown([*params])
@@ -179,12 +179,11 @@ class TaskInternals:
         return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
-        """Raise `ParamsInvalid` if the task's `sensitive` option names any of these arguments.
+        """Raise `ParamsInvalid` if the task marks any argument in `params` as sensitive.
 
         Args:
-            params: The arguments to check.
-            shown: The thing that would make the arguments visible to operators, such as "a schedule". The error message
-                names it.
+            params: Arguments that are about to be stored where operators can see them.
+            shown: A description of that place for the error message, such as "a schedule".
         """
         task = internals(self)
         hidden = next((name for name in params if name in task._definition.spec.sensitive), None)
@@ -205,9 +204,9 @@ class TaskInternals:
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Parse the command-line arguments in `texts`, and return a copy of `params` that includes them.
+        """Return a copy of the job arguments `params`, with the command-line arguments in `texts` added.
 
-        Each text is parsed as the type in its parameter's annotation.
+        Each string in `texts` is converted to the annotated type of the parameter with the same name.
         """
         task = internals(self)
         return task._signature.read_typed(task.name, params, texts)
@@ -221,7 +220,10 @@ class TaskInternals:
         return jobs
 
     def call(self, params: dict[str, Any], api: Any) -> Any:
-        """Call the function with decoded arguments, without middleware. `api` is the node, if the function takes it."""
+        """Call the task's function with the decoded arguments `params`, without middleware.
+
+        `api` is the node. It is passed to the function only if the function has a parameter named `api`.
+        """
         task = internals(self)
         return task._signature.make_caller(task._function, api)(params)
 
@@ -235,7 +237,7 @@ class TaskInternals:
         """Build the `Handler` with which an executor runs jobs of this task.
 
         Args:
-            api: The node, which is passed to a function that takes it.
+            api: The node. It is passed to the task's function if that function has a parameter named `api`.
             middleware: The node's middleware. It is not applied in child processes.
         """
         task = internals(self)
@@ -275,7 +277,7 @@ class TaskInternals:
     # --- private ------------------------------------------------------------------------------------------------------
 
     def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
-        """Validate the function against the options, and store both.
+        """Check that the task's function is compatible with the task's options, and store both in this object.
 
         Args:
             definition: The parsed options.
@@ -364,14 +366,15 @@ class TaskInternals:
                 )
             if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
                 raise TaskInvalid(
-                    f"{label}: a child process must import the task but cannot; define it at the top level of a module"
+                    f"{label}: a child process must import the task but cannot; define the task's function at the top "
+                    "level of a module"
                 )
         return executor
 
     def _attach(self, instance: TaskInternals) -> None:
-        """Store the internal state of `instance` in this object. `instance` belongs to a user's subclass of `Task`.
+        """Make this object hold the internal state of `instance`, which is an instance of a user's `Task` subclass.
 
-        Also replace the instance's `run` method with a version that checks and copies its arguments first.
+        Also wrap `instance.run`, so that a direct call validates and copies its arguments as an enqueue would.
         """
         self._instance = instance
         instance.__dict__.update(
@@ -448,9 +451,9 @@ class TaskInternals:
             )
         if not names and self._signature.takes_dict and not isinstance(self._declaration, type):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, not "
-                "this task. It would therefore pass `params` incorrectly; decorate the function with @zhero.task, or "
-                "give it named parameters"
+                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
+                "process can import only the plain function, and would not pass the arguments as one `params` dict; "
+                "decorate the function with @zhero.task, or give it named parameters"
             )
         if (
             not names
@@ -458,9 +461,9 @@ class TaskInternals:
             and not isinstance(self._declaration, type)
         ):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can import only the plain function, not "
-                "this task. It would therefore ignore `retry_on`, `discard_on` and `middleware`; decorate the "
-                "function with @zhero.task"
+                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
+                "process can import only the plain function, and would ignore `retry_on`, `discard_on` and "
+                "`middleware`; decorate the function with @zhero.task"
             )
         attribute = names[0] if names else self._declaration.__qualname__
         return TaskSource(self._declaration.__module__, getattr(module, "__file__", None), attribute, self.name)

@@ -1,8 +1,8 @@
 """Job handles, per-job options, and the functions that enqueue jobs.
 
-A *channel* is a node or a client: an object that accepts calls and returns their replies. This module encodes a job's
-arguments once, at the time of the call, and sends the enqueue request through a channel. It turns a refusal into an
-exception, and the outcome of a job into a return value or an exception.
+The enqueue functions encode a job's arguments immediately and send the request through a *channel*, which is a node or
+a client. If the cluster refuses the request, they raise an exception. Otherwise they return a `Job` handle, with which
+the caller can wait for the job's result.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Channel(ABC):
 
     @abstractmethod
     async def ask(self, call: Call) -> Answer:
-        """Send a call and wait for its reply.
+        """Send a request to the cluster and wait for the reply.
 
         Raises:
             NotRunning: The node is not running, or the client is not open.
@@ -81,7 +81,7 @@ class Channel(ABC):
 
     @abstractmethod
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """Send a call from any thread, and return a future of its reply."""
+        """Send a request to the cluster, and return a future for the reply. Safe to call from any thread."""
         ...
 
     def renew_ids(self) -> None:
@@ -94,14 +94,13 @@ class Channel(ABC):
         return [*itertools.islice(self.ids, count)]
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that releases the current job's worker slot while that job waits for another job.
-
-        Without this, a node with `workers=1` would deadlock.
-        """
+        """Return a context manager that frees the current job's worker slot while that job waits for another job."""
+        # `Node` overrides this method. If a waiting job kept its slot, the awaited job could never start with
+        # `workers=1`.
         return nullcontext()
 
     def waiting_sync(self) -> AbstractContextManager[None]:
-        """Return a context manager that frees the current job's worker slot while that job blocks on another job."""
+        """Return a synchronous context manager that frees the current job's worker slot while it waits for a job."""
         return nullcontext()
 
     def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
@@ -124,9 +123,9 @@ class Channel(ABC):
         return time.time_ns() / 1_000_000
 
     def time_of_day_ms(self) -> int:
-        """Return the current time for schedules, in milliseconds since the Unix epoch.
+        """Return the time that is used to compute when schedules are due, in milliseconds since the Unix epoch.
 
-        In a test, `TestNode.advance` moves this time forward.
+        This is the real time, except in tests, where `TestNode.advance` can move it forward.
         """
         return int(self.wall_ms())
 
@@ -142,15 +141,15 @@ class JobOptions:
         run_in_ms: The delay before the job may start.
         run_at_ms: The earliest start, in milliseconds since the Unix epoch. Cannot be combined with `run_in_ms`.
         priority: Overrides the task's priority.
-        key: The id chosen by the caller.
-        announce: Overrides the task's `announce` option.
-        function: The import name of the task's function in the calling process. If empty, any task with the same task
-            name may run the job.
+        key: The job id that the application chose with `options(id=...)`.
+        announce: Overrides the task's `announce` option, which logs the start and the end of the job.
+        function: The import name of the task's function in the calling process. If empty, the job requires no
+            particular function, and only the task's name must match.
         typed: The raw text of arguments that came from the command line, by name.
         job: The job id, if it was reserved earlier with `Channel.take_ids`.
         unique: Overrides the task's deduplication rule.
-        around: The task's enqueue middleware.
-        definition: The caller's version of the task; see `Enqueue.definition`.
+        around: The task's middleware that wraps the enqueue call.
+        definition: A text that identifies the task's code and parameters in the calling process.
     """
 
     run_in_ms: int | None = None
@@ -167,7 +166,7 @@ class JobOptions:
 
     @property
     def task_defaults(self) -> JobOptions:
-        """A copy that keeps only the options of the task itself, and omits options for one job, such as its delay."""
+        """A copy of these options without the per-job settings, such as the delay, the priority and the job id."""
         per_job = (
             self.run_in_ms,
             self.run_at_ms,
@@ -215,12 +214,13 @@ class JobOptions:
     def delay_ms(self, wall_ms: float) -> int:
         """Return how many milliseconds the job must wait before it starts, or 0 if it can start immediately.
 
-        The caller converts `run_at` to a delay with its own clock, because the clocks of other hosts can differ. The
-        delay is rounded up, so that a job never starts early.
+        `wall_ms` is the current time, in milliseconds since the Unix epoch.
 
         Raises:
             ParamsInvalid: `run_at` is more than ten years away, or does not appear to be in milliseconds.
         """
+        # The enqueuing process converts `run_at` to a delay, because the clocks of other hosts can differ from its own.
+        # The delay is rounded up, so that a job never starts early.
         if self.run_at_ms is None:
             return self.run_in_ms or 0
         try:
@@ -395,7 +395,7 @@ def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: 
 
 
 async def send_enqueue(channel: Channel, call: Enqueue, job_options: JobOptions = NO_OPTIONS) -> Accepted:
-    """Send an enqueue call, wrapped in the enqueue middleware, and return the reply that accepts the jobs.
+    """Send an enqueue request to the cluster through the middleware, and return the cluster's `Accepted` reply.
 
     Raises:
         ZheroError: One of the errors that `Task.enqueue` lists.
@@ -430,9 +430,9 @@ class Job(Generic[R_co]):
     Attributes:
         task: The name of the job's task.
         load: A function that converts the decoded result to the task's return type, or None if no conversion is needed.
-        existed: Whether the enqueue call found an existing job with the same id (`options(id=...)`) or a duplicate
-            (`unique`). The existing job may have other arguments, and may already have finished. After `enqueue_soon`,
-            this attribute is set once the job is accepted.
+        existed: True if no new job was created, and this handle refers to an existing job. This happens if a job has
+            the same id (`options(id=...)`) or is a duplicate under the `unique` option. The existing job may have other
+            arguments, and may already have finished. With `enqueue_soon`, the value is False until the job is accepted.
     """
 
     __slots__ = ("_channel", "_id", "_parse_id", "_pending", "existed", "load", "task")
@@ -457,7 +457,7 @@ class Job(Generic[R_co]):
 
     @classmethod
     def accepted(cls, channel: Channel, call: Enqueue, answer: Accepted) -> Job[Any]:
-        """Create the handle for the single job of an enqueue call, given the reply that accepted the job."""
+        """Create a `Job` handle from a request that enqueued one job (`call`) and the cluster's reply (`answer`)."""
         job = cls(channel, call.task, call.jobs[0][0], None, call.key)
         job._handle_accepted(answer)
         return job
@@ -473,13 +473,13 @@ class Job(Generic[R_co]):
     async def result(self, timeout: float | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
 
-        A job that waits for another job frees its worker slot during the wait.
+        If you call this method inside another job, the calling job frees its worker slot during the wait.
 
         Args:
             timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Returns:
-            The task's return value, or an `Outcomes` if the task has `scope="all"`.
+            The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).
 
         Raises:
             JobFailed: The job finished without a result. The subclass gives the reason, and `remote_traceback` has the
@@ -507,7 +507,7 @@ class Job(Generic[R_co]):
             The result or error of each node.
 
         Raises:
-            TaskInvalid: The task has `scope="any"`.
+            TaskInvalid: The job is not a broadcast job.
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
@@ -550,8 +550,8 @@ class Job(Generic[R_co]):
     async def follow(self) -> AsyncGenerator[JobView]:
         """Yield a snapshot of the job now and after each change, until the job finishes.
 
-        The job is polled a few times per second, so rapid changes are merged. Call `result` afterwards to get the
-        outcome.
+        The job is polled a few times per second, so a state that lasts only briefly may be missed. Call `result`
+        afterwards to get the job's result.
 
         Example:
             ```python
@@ -612,7 +612,7 @@ class Job(Generic[R_co]):
             timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Returns:
-            The task's return value, or an `Outcomes` if the task has `scope="all"`.
+            The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).
 
         Raises:
             NotRunning: An event loop is running in this thread. Use `await job.result()` there.
@@ -666,14 +666,11 @@ class Job(Generic[R_co]):
             self._handle_reply(await asyncio.shield(asyncio.wrap_future(pending)))
 
     async def _wait_submitted(self) -> None:
-        """Wait until the cluster has replied to the enqueue call of this job.
-
-        `NotAccepted` is ignored, because a job that is stored but not yet replicated can still be viewed or cancelled.
-        """
+        """Wait until the cluster has replied to the request that enqueued this job."""
         try:
             await self._wait_accepted()
         except NotAccepted:
-            pass
+            pass  # The job is stored although it is not yet replicated, so it can still be viewed or cancelled.
 
     def _handle_reply(self, answer: Answer) -> None:
         if not isinstance(answer, Accepted):
@@ -688,7 +685,8 @@ class Job(Generic[R_co]):
         self._pending = None
 
     def _log_refusal(self, pending: concurrent.futures.Future[Answer]) -> None:
-        """Log an error if the cluster did not accept the job, because the caller of `enqueue_soon` may never check."""
+        """Log an error if the cluster did not accept a job that was enqueued with `enqueue_soon`."""
+        # The caller of `enqueue_soon` does not wait for the reply. Without this log line, the error could go unnoticed.
         if pending.cancelled():
             return
         error = pending.exception()

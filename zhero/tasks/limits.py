@@ -6,8 +6,9 @@ There are three ways to declare a limit:
 - A parameter annotation (`Annotated[int, zhero.Limit(running=1)]`) limits each value of the parameter separately.
 - A named `Limit` (`limits=[stripe]`) is shared by several tasks.
 
-This module converts all three to the core's `LimitSpec`. An unnamed limit is named after its task, with parentheses:
-`sync()` or `sync(customer)`. User-chosen names cannot contain parentheses, so the names never collide.
+This module converts all three forms to the engine's `LimitSpec`. A limit without a name gets a generated name,
+such as `sync()` for the task `sync`, or `sync(customer)` for its parameter `customer`. A generated name cannot conflict
+with a name that a user chooses, because users' names must not contain parentheses.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ TAKE_TASK_PREFIX = "take "
 """The prefix of the names of the internal tasks that implement `Limit.take`, as in "take stripe"."""
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 ALL_TASKS = "all tasks ()"
-"""The name of the limit that the node setting `max_running` creates."""
+"""The name of the concurrency limit that applies to all tasks together. The node setting `max_running` creates it."""
 _RATE = re.compile(r"\s*(\d+)\s*/\s*(\d*)\s*([a-z]+)\s*")
 _UNITS_MS = {
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1_000),
@@ -43,7 +44,7 @@ _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
 class PermitSource(Protocol):
-    """The interface that `Limit.take` uses to wait until a limit allows a job. `NodePermitSource` implements it."""
+    """The interface through which `Limit.take` waits for a rate limit or concurrency limit to have free capacity."""
 
     async def take(self, cost: int) -> None: ...
     def take_sync(self, cost: int, timeout: float | None) -> None: ...
@@ -52,8 +53,8 @@ class PermitSource(Protocol):
 class Limit:
     """A concurrency limit or rate limit that applies across the whole cluster.
 
-    Give a limit a name and pass it to every task that shares it. Or use it in a parameter annotation, where it applies
-    separately to each value of the parameter.
+    To share a limit between tasks, give it a name and pass it to each task in `limits=[...]`. To limit jobs separately
+    for each value of a parameter, such as each customer, put the limit in that parameter's annotation.
 
     Example:
         ```python
@@ -64,7 +65,7 @@ class Limit:
         ```
 
     Args:
-        name: The name by which tasks share the limit. In an annotation, it is needed only for sharing.
+        name: The name by which tasks share the limit. A limit in a parameter annotation needs no name.
         running: The maximum number of jobs that run at once, or None for no maximum.
         rate: The maximum number of job starts per interval, such as "100/min", "50/s" or "10/5min", or None for no
             maximum.
@@ -113,9 +114,9 @@ class Limit:
         return f"zhero.Limit({', '.join(parts)})"
 
     async def take(self, cost: int = 1) -> None:
-        """Wait until the limit would allow another job to start, and then count this call as if a job had started.
+        """Wait until the limit has free capacity, and then use as much of it as the start of `cost` jobs would.
 
-        Use this in code that is not a job, such as a request handler, so that it shares a rate limit with jobs.
+        With this method, code outside a job, such as a request handler, can share a rate limit with jobs.
 
         Args:
             cost: The number of job starts that this call counts as.
@@ -128,15 +129,15 @@ class Limit:
         await self._permit_source(cost).take(cost)
 
     def take_sync(self, cost: int = 1, timeout: float | None = None) -> None:
-        """Block until the limit allows another job to start. This is `take` for threads with no event loop.
+        """Block until the limit has free capacity, and use it. This is `take` for threads with no event loop.
 
         Args:
             cost: The number of job starts that this call counts as.
             timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Raises:
-            TimeoutError: The timeout passed first. The call stays in the limit's queue, and is still counted against
-                the limit when its turn comes.
+            TimeoutError: The limit had no free capacity within `timeout`. The request is not withdrawn, so it still
+                uses capacity when capacity becomes free.
             ZheroError: Any error that `take` raises.
         """
         self._permit_source(cost).take_sync(cost, timeout)
@@ -151,11 +152,11 @@ class Limit:
         return self.starts
 
     def as_core(self, name: str = "", by: str = "", default: bytes = b"") -> CoreLimit:
-        """Convert this limit to the form that the core uses. For internal use.
+        """Convert this limit to the `LimitSpec` that the engine uses. For internal use.
 
         Args:
-            name: The name to use if the limit has none.
-            by: The parameter whose values are limited separately, if any.
+            name: The name to use if the limit has no name.
+            by: The name of a task parameter, if the limit applies separately to each value of that parameter.
             default: The encoded default value of that parameter.
         """
         parsed = parse_limit(
@@ -169,7 +170,7 @@ class Limit:
 def parse_limit(
     name: str, *, running: object = None, rate: object = None, burst: object = 1, in_order: object = False
 ) -> CoreLimit:
-    """Validate the arguments of a limit, and return it in the form that the core uses.
+    """Validate the settings of a limit, and return them as the `LimitSpec` that the engine uses.
 
     Raises:
         ValueError: An argument is invalid. The message says what is expected.
@@ -271,12 +272,13 @@ def parse_shared_limits(value: object) -> tuple[Limit, ...]:
 
 
 def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
-    """Return a copy of the task description that also has the limits declared in the function's parameter annotations.
+    """Return a copy of `spec` with the limits from the parameter annotations of the task's function added.
 
     Args:
-        spec: The task's spec.
+        spec: The description of the task.
         signature: The signature of the task's function.
-        is_final: Whether the task's module has finished loading, so that all names in annotations should resolve.
+        is_final: Whether the task's module has finished loading. If False, an annotation that cannot be evaluated yet
+            is skipped.
 
     Raises:
         TaskInvalid: An annotation cannot be evaluated, or its limit is not allowed for this task.
@@ -303,7 +305,10 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
     names = [item.name for item in limits]
     duplicate = next((name for name in names if names.count(name) > 1), None)
     if spec.scope == "all":
-        raise TaskInvalid(f"task {spec.name}: a limit cannot be combined with scope='all': remove one of them")
+        raise TaskInvalid(
+            f"task {spec.name}: a limit cannot be combined with scope='all' (a broadcast task, which runs on "
+            "every node): remove one of them"
+        )
     if duplicate is not None:
         raise TaskInvalid(f"task {spec.name}: the limit {duplicate!r} is declared twice: remove one")
     if len(limits) > LIMITS_MAX_COUNT:
@@ -327,9 +332,10 @@ def _encode_default(name: str, signature: Signature) -> bytes:
 
 
 def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
-    """Return a copy of the task description with one more limit: the cluster-wide setting `max_running`.
+    """Return a copy of `spec` with the concurrency limit that applies to all tasks together added.
 
-    `running` is the value of that setting. If `running` is 0, there is no limit, and `spec` is returned unchanged.
+    `running` is the maximum number of running jobs in the cluster, from the node setting `max_running`. `spec` is
+    returned unchanged if `running` is 0, or if the task is a broadcast task or an internal task.
     """
     # Internal tasks are exempt from the limit. For example, a workflow's own job would otherwise use up the limit while
     # it waits, and its steps could not run.

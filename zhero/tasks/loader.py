@@ -3,8 +3,8 @@
 A folder is searched recursively for `.py` files, in sorted order. Hidden files and folders, `__pycache__` and
 `__main__.py` are skipped.
 
-The tasks of a file are the ones *defined* in it: task objects, task classes, and dicts or objects with the fields of a
-task. An imported task belongs to the file that defines it. A class is treated as a base class, not a task, if its name
+Only the tasks that a file *defines* are loaded from it, and not the tasks that it imports. A task can be a task object,
+a subclass of `Task`, or a dict or object with the fields of a task. A subclass is skipped as a base class if its name
 starts with an underscore, if it is abstract, or if it has neither `name` nor `run`.
 """
 
@@ -106,11 +106,12 @@ def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
 def _list_files(path: Path) -> list[Path]:
     """Return the Python files under `path` that may define tasks, in sorted order.
 
-    A missing folder gives an empty list and no error, because a new project may have no tasks yet.
+    Return an empty list if `path` does not exist.
     """
     path = path.resolve()
     if path.is_file():
         return [path]
+    # A missing folder is not an error, because a new project may have no tasks yet.
     found: list[Path] = []
     for folder, folders, names in os.walk(path):
         folders[:] = [name for name in folders if not name.startswith(".") and name != "__pycache__"]
@@ -128,11 +129,10 @@ def _is_task_file(name: str) -> bool:
 
 
 def _import(file: Path) -> ModuleType:
-    """Return the module of a file, importing it if necessary.
+    """Return the module of a Python file, and import the file if it has not been imported yet.
 
-    The file is imported under its regular name if it has one (`tasks/mail.py` in a folder on `sys.path` is
-    `tasks.mail`), so that the application's own imports yield the same objects. Otherwise a name is generated from its
-    path.
+    A file that is reachable from `sys.path` is imported under its normal module name, such as `tasks.mail`. Any other
+    file gets a module name that is generated from its path.
 
     Raises:
         TaskInvalid: The file cannot be imported.
@@ -141,6 +141,7 @@ def _import(file: Path) -> ModuleType:
         main = sys.modules.get("__main__")
         if main is not None and _is_module_of(main, file):
             return main
+        # Normal names come first, so that the loader and the application's own imports get the same task objects.
         for name in (*_module_names(file), _synthetic_name(file)):
             module = sys.modules.get(name)
             if module is None and _has_spec(name, file):
@@ -167,7 +168,7 @@ def _report_as_invalid(file: Path) -> Generator[None]:
 
 
 def _module_names(file: Path) -> Iterator[str]:
-    """Yield each module name that could import the file. Each `sys.path` entry that contains the file gives one."""
+    """Yield each module name under which the file could be imported: one name per `sys.path` entry that contains it."""
     module = file.parent if file.name == "__init__.py" else file.with_suffix("")
     for entry in sys.path:
         root = Path(entry or os.curdir).resolve()
@@ -205,17 +206,19 @@ def _synthetic_name(file: Path) -> str:
 
 
 class _UncachedLoader(SourceFileLoader):
-    """A module loader that always compiles the source file, and ignores cached bytecode.
-
-    The cache is validated only by size and by modification time in seconds, and an edit may change neither.
-    """
+    """A module loader that always compiles the source file, and ignores cached bytecode."""
 
     def get_code(self, fullname: str) -> CodeType:
+        # Python considers cached bytecode valid if the source file has the same size and the same modification time in
+        # seconds. A quick edit may change neither value, and Python would then run the old code.
         return self.source_to_code(self.get_data(self.path), self.path)
 
 
 def _execute(name: str, file: Path) -> ModuleType:
-    """Execute a file as a new module called `name`. If that fails, restore the previous module."""
+    """Execute a file as a new module, and store the module in `sys.modules` under `name`.
+
+    If the file raises an exception, restore the previous entry of `sys.modules`.
+    """
     package = [str(file.parent)] if file.name == "__init__.py" else None
     spec = importlib.util.spec_from_file_location(
         name, file, loader=_UncachedLoader(name, str(file)), submodule_search_locations=package
@@ -323,7 +326,7 @@ def _is_defined_in(module: ModuleType, value: object) -> bool:
 class Reloader:
     """A loader of task files that can detect changes and reload the changed files.
 
-    A changed file is executed as a new module, so running jobs keep their old code.
+    Reloading creates a new module object and leaves the old module unchanged, so running jobs keep their old code.
 
     Args:
         source: The path of a folder or file, or several paths.

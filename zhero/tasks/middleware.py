@@ -1,7 +1,9 @@
 """Middleware: application code that wraps each enqueue call and each run of a job.
 
-Typical uses are a framework's context, a database session and a tracing span. A middleware is either a `Middleware`
-object, which can wrap both enqueues and runs, or a function that returns a context manager, which wraps only runs.
+For example, middleware can set up a web framework's context, open a database session or start a tracing span.
+
+A `Middleware` object can wrap both enqueue calls and runs. A function that returns a context manager can also be used
+as middleware, but it wraps only runs.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class EnqueueContext:
         delayed: Whether the jobs are scheduled for later.
         headers: String names and values that are stored with the jobs, at most 4 KiB in total. Each run can read them
             from `zhero.current().headers`.
-        optional: Names of headers that may be dropped, largest first, if the headers are too large.
+        optional: The names of headers that may be dropped if the headers exceed 4 KiB. The largest is dropped first.
     """
 
     task: str
@@ -79,17 +81,18 @@ class Middleware:
     def run(self) -> AbstractContextManager[Any]:
         """Return a context manager that wraps one run of a job.
 
-        It is entered in the thread and context in which the task runs, and exited when the task has finished, so it
-        sees any exception that the task raises. `zhero.current()` describes the job, including its `headers`.
+        The context manager is entered in the thread that runs the task, with the task's context variables. It is exited
+        when the task has finished, and receives any exception that the task raised. Inside the context manager,
+        `zhero.current()` returns information about the job, including its `headers`.
         """
         return nullcontext()
 
     def enqueue(self, context: EnqueueContext) -> AbstractContextManager[Any]:
         """Return a context manager that wraps one enqueue call.
 
-        The context manager is entered in the caller's context, and exited when the cluster has accepted or refused the
-        jobs. With `enqueue_soon`, which does not wait for the cluster, it is exited as soon as the call has been
-        submitted.
+        The context manager is entered in the code that enqueues the jobs. It is exited when the cluster has accepted or
+        refused the jobs. `enqueue_soon` does not wait for the cluster's reply, and exits the context manager as soon as
+        the request has been submitted.
 
         Args:
             context: The jobs being enqueued. Set their `headers` before the context manager yields.
@@ -153,7 +156,7 @@ def parse_middleware(value: object) -> tuple[MiddlewareLike, ...]:
         ):
             raise ValueError(
                 f"{item!r}: expected an instance of a zhero.Middleware subclass, or a function that returns a context "
-                "manager (see @contextmanager), because each run needs a new context manager"
+                "manager (see @contextmanager)"
             )
     return middleware
 
@@ -197,7 +200,7 @@ async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:
 
 
 def _has_hook(item: MiddlewareLike, hook: str) -> bool:
-    """Return whether a middleware implements a hook ("run" or "enqueue"), so that callers can skip it otherwise."""
+    """Return whether the middleware `item` implements the hook named `hook`, which is "run" or "enqueue"."""
     if not isinstance(item, Middleware):
         return hook == "run"
     return getattr(type(item), hook) is not getattr(Middleware, hook)

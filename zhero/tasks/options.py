@@ -1,11 +1,12 @@
 """Parsing and validation of task options, durations and timestamps.
 
-User input is converted to whole milliseconds here, rounding up so that nothing happens early. A plain number means
-milliseconds for `frequency` and for `run_at` (since the Unix epoch), and seconds for every other duration. A duration
-can also be a `timedelta`, and a timestamp an aware `datetime`.
+Durations and timestamps are converted to whole milliseconds. They are rounded up, so that no job starts early.
 
-Unknown options are rejected with a suggestion, so that a typo never silently selects the default. The camelCase aliases
-(`toAnnounce`, `runAt`) are accepted for all options.
+- A duration is a `timedelta` or a number of seconds. For the option `frequency`, a number means milliseconds.
+- A timestamp is a `datetime` with a time zone, or a number of milliseconds since the Unix epoch.
+
+An unknown option is rejected, and the error suggests a similar option name. Every option can also be written in
+camelCase, such as `runAt`.
 
 Each parser raises a `ValueError` that says what is expected. The caller adds the names of the task and the option, and
 raises `TaskInvalid` or `ParamsInvalid`.
@@ -45,22 +46,22 @@ _log = LOG
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TYPO_SIMILARITY = 0.75
-"""The similarity (0 to 1) from which an attribute name is treated as a misspelled task option."""
+"""The minimum similarity (0 to 1) to a task option's name at which an attribute name counts as a typo of that option.
+"""
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
-"""Values of `frequency` that are rejected, because the user almost certainly meant seconds and not milliseconds.
+"""Values of the `frequency` option that are rejected, because the user almost certainly meant seconds.
 
-For example, 60, 3600 and 86400 are a minute, an hour and a day in seconds.
+The option is in milliseconds, but values such as 60, 3600 and 86400 are a minute, an hour and a day in seconds.
 """
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
-"""Values of `frequency` that cause only a warning, because the user could mean either seconds or milliseconds."""
+"""Values of the `frequency` option (in milliseconds) that cause a warning, because the user may have meant seconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
+# These entries override the search for the most similar name, which would suggest the wrong option.
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
-"""Fixed "did you mean" suggestions for misspelled options, where the most similar option name would be wrong."""
+"""A map from a common misspelling of an option to the option name that the error message suggests instead."""
+# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
 _NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
-"""Task options that a "did you mean" hint never suggests for an unknown attribute of a task class.
-
-Their names resemble ordinary attribute names: for example, an attribute `retry` need not be a misspelled `retry_on`.
-"""
+"""Task options that the check for misspelled attribute names on task classes ignores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +69,12 @@ class TaskDefinition:
     """The parsed options of a task.
 
     Attributes:
-        spec: The options that are sent to the other members.
-        description: The description, or empty to use the docstring.
+        spec: The options that the node sends to the other cluster members, such as the name, schedule and limits.
+        description: The task's description. If empty, the first line of the function's docstring is used.
         timeout_ms: The time limit of one run, or None for no limit.
         retries: How many times a failed job is run again.
         backoff: The delays between retries.
-        executor: Where the function runs.
+        executor: Where the function runs: on the event loop, in a thread or in a child process.
         retry_on: The exceptions that cause a retry, or None for all exceptions.
         discard_on: The exceptions that discard the job.
         middleware: The task's own middleware.
@@ -286,7 +287,9 @@ def _retries(value: object) -> int:
 
 def _version(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= VERSION_MAX:
-        raise ValueError(f"expected an integer from 0 to {VERSION_MAX}; newer definitions have higher versions")
+        raise ValueError(
+            f"expected an integer from 0 to {VERSION_MAX}; give a newer definition of the task a higher version"
+        )
     return value
 
 
@@ -323,7 +326,7 @@ def _max_late_ms(value: object) -> int:
         return 0
     late_ms = duration_ms(value)
     if not late_ms:
-        raise ValueError("the duration must be more than 0; use None if a missed run should always start")
+        raise ValueError("the duration must be more than 0; use None to start a missed cron run however late it is")
     return late_ms
 
 
@@ -423,7 +426,7 @@ def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: st
 
 
 def suggest_option(word: str) -> str | None:
-    """Return the task option of which the attribute name `word` is probably a misspelling, or None."""
+    """Return the name of the task option that `word` probably misspells, or None if `word` resembles no option."""
     canonical = canonical_name(word)
     if canonical in NAMES:
         return canonical if canonical != word else None
@@ -502,7 +505,10 @@ def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
             raise TaskInvalid(f"{label}: {needs_cron} requires cron")
     limit = next((option for option in ("max_running", "rate", "in_order", "limits") if values.get(option)), None)
     if values.get("scope") == "all" and limit is not None:
-        raise TaskInvalid(f"{label}: {limit} cannot be combined with scope='all': remove one of them")
+        raise TaskInvalid(
+            f"{label}: {limit} cannot be combined with scope='all' (a broadcast task, which runs on every node): "
+            "remove one of them"
+        )
     if values.get("unique") and (values.get("frequency") or values.get("cron")):
         raise TaskInvalid(
             f"{label}: a periodic task already runs once per period, so it needs no deduplication: remove `unique`"

@@ -1,4 +1,4 @@
-"""A job whose arguments are checked and encoded now, and which is enqueued later."""
+"""Prepared jobs, whose arguments are encoded when the job is created, but which are enqueued later."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from .task import Task
 
 
 class PreparedJob:
-    """A snapshot of one call of a task, which can be enqueued later.
+    """A task together with its encoded arguments, which can be enqueued later as one job.
 
     Args:
         task: The task to enqueue.
         params: The arguments by name, as `Task.params_of` returns them.
-        node: The node or client to use. Defaults to the one that `task.enqueue` would use.
+        node: The node or client to use. By default, it is chosen in the same way as for `task.enqueue`.
 
     Raises:
         ParamsInvalid: An argument cannot be encoded, or the arguments are too large.
@@ -36,7 +36,11 @@ class PreparedJob:
 
     @property
     def node(self) -> Channel:
-        """The node or client through which the job will be enqueued. Raises `NotBound` if no node can be chosen."""
+        """The node or client through which the job will be enqueued.
+
+        Raises:
+            NotBound: No node was given, and this process does not run exactly one node.
+        """
         return self._node or internals(self._task)._node()  # pyright: ignore[reportPrivateUsage]
 
     async def enqueue(self) -> Job[Any]:

@@ -1,10 +1,10 @@
-"""Replacement of a running node's task when its function is defined again.
+"""Replacement of a task on a running node when the task's function is defined again.
 
-This happens when a notebook cell is edited or a module is reloaded. The next job should run the new code, just as the
-next direct call does. This is the only case in which defining a task affects a node.
+A function is defined again when a notebook cell is run again or a module is reloaded. The node then uses the new code
+for the next job. In all other cases, defining a task has no effect on any node.
 
-This module is not involved in `zhero run --reload`. That command executes a changed file as a new module, so no task is
-replaced until the whole file has loaded.
+`zhero run --reload` does not use this module. That command replaces tasks only after it has loaded the whole changed
+file as a new module.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tracks the nodes that run in this process, and chooses a node for a task that has not been given one."""
+"""The list of nodes that run in this process, and the choice of the default node through which jobs are enqueued."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ running_nodes: list[Channel] = []
 
 
 def default_node(subject: str, hint: str) -> Channel:
-    """Return the node of the current job or, outside a job, the only node that is running in this process.
+    """Return the node through which a job is enqueued if the caller has not chosen a node.
+
+    Inside a job, this is the node that runs the job. Otherwise it is the only node that is running in this process.
 
     Args:
         subject: The task or workflow being enqueued, for the error message.

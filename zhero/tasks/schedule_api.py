@@ -1,4 +1,4 @@
-"""The methods with which nodes and clients manage runtime schedules. `RuntimeSchedule` is their stored state."""
+"""The API for runtime schedules, which an application creates while it runs in order to enqueue a job repeatedly."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ if TYPE_CHECKING:
     from .task import Task
 
 BUSY_POLL_S = 0.05
-"""The interval at which a lookup polls a schedule whose own job is currently running."""
+"""How often a lookup of a schedule is repeated while the schedule is enqueueing a job and updating its state."""
 BUSY_POLL_MAX_COUNT = 100
 SCHEDULES_PER_ITERATION = 200
-"""The number of schedules that `plans` decodes before it yields to the event loop."""
+"""The number of schedules that `ScheduleApi.plans` decodes at a time before it lets other coroutines run."""
 RETRY_MAX_S = 30
-"""The longest delay before a schedule tries again to enqueue a job that was not accepted."""
+"""The maximum time that a schedule waits before it retries, after the cluster has refused the schedule's job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A snapshot of a runtime schedule, as returned by `plan` and `plans`.
+    """A snapshot of a schedule that was created at runtime. `Node.plan` and `Node.plans` return such snapshots.
 
     Attributes:
         name: The name of the schedule.
@@ -127,7 +127,7 @@ class ScheduleApi(Channel):
     """The methods of nodes and clients that create, list and change runtime schedules."""
 
     def find_task(self, name: str) -> Task | None:
-        """Return the local task with this name, or None. It is used to check arguments before they are sent."""
+        """Return the task with this name, or None if this node or client does not have the task."""
         return None
 
     async def plan(
@@ -142,11 +142,14 @@ class ScheduleApi(Channel):
         until: float | datetime | timedelta | None = None,
         times: int | None = None,
     ) -> Plan:
-        """Create or replace a named schedule that enqueues a job repeatedly, once for the whole cluster.
+        """Create or replace a named schedule that enqueues a job repeatedly.
 
-        Calling this method again with the same arguments changes nothing. Different arguments replace the schedule,
-        which stays paused if it was paused. A schedule is stored like a delayed job, so it survives as long as a node
-        or a journal does.
+        At each due time, one job is enqueued for the whole cluster. Calling this method again with the same arguments
+        changes nothing. A call with the same name but other arguments replaces the schedule. If the old schedule was
+        paused, the new schedule is paused too.
+
+        The schedule is replicated and written to the journal like a delayed job. It survives as long as a running node
+        or a journal has a copy of it.
 
         Example:
             ```python
@@ -236,7 +239,7 @@ class ScheduleApi(Channel):
             await self._store_schedule(replace(schedule, paused=True, params_were_stored=True))
 
     async def resume_plan(self, name: str) -> None:
-        """Resume a paused runtime schedule from its next due time.
+        """Resume a paused runtime schedule. Its next job is enqueued at the first due time after now.
 
         Args:
             name: The name of the schedule.
@@ -253,7 +256,7 @@ class ScheduleApi(Channel):
                 await self._store_schedule(replace(schedule, paused=False, at_ms=at_ms, params_were_stored=True))
 
     async def run_plan(self, name: str) -> Job[Any]:
-        """Enqueue an extra job of a runtime schedule now. The regular runs are not affected.
+        """Enqueue a schedule's task with the schedule's arguments now. The regular runs are not affected.
 
         Args:
             name: The name of the schedule.
@@ -284,14 +287,17 @@ class ScheduleApi(Channel):
             raise _error_for(answer)
 
     async def follow_plan(self, order: RuntimeSchedule, job: JobId) -> None:
-        """Enqueue the due job of a schedule, and store the schedule's next state. For internal use by `runPlan`.
+        """Enqueue the job that is due for a schedule, and store the schedule with its next due time. For internal use.
+
+        Each schedule is stored as a delayed job of the built-in task `runPlan`, which calls this method.
 
         Args:
             order: The current state of the schedule.
-            job: The id of the schedule's own job, which is the one running.
+            job: The id of the `runPlan` job that calls this method.
 
         Raises:
-            Snooze: The schedule is not yet due on this node's clock, or the cluster cannot accept the job now.
+            Snooze: The `runPlan` job must be postponed, because the schedule is not due yet or the cluster cannot
+                accept jobs now.
         """
         now_ms = self.time_of_day_ms()
         if order.at_ms > now_ms:
@@ -324,7 +330,8 @@ class ScheduleApi(Channel):
     # --- private ------------------------------------------------------------------------------------------------------
 
     async def _require_task(self, task: str) -> None:
-        """Raise `TaskNotFound` if no node has the task, because its schedule would silently do nothing."""
+        """Raise `TaskNotFound` if no node in the cluster has a task with this name."""
+        # Without this check, a schedule for an unknown task would be stored and would silently run nothing.
         (job,) = self.take_ids(1)
         # the invalid priority ensures a refusal
         answer = await self.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))
@@ -338,9 +345,14 @@ class ScheduleApi(Channel):
         return found
 
     async def _find_schedule(self, name: str) -> tuple[JobId, RuntimeSchedule] | None:
-        """Return the job id and state of a schedule, or None. If its job is running, wait briefly for the successor."""
+        """Look up a schedule by name.
+
+        Return the id of the internal job that stores the schedule, and the schedule's state. Return None if no schedule
+        has this name.
+        """
         found: list[JobInfo] = []
         waiting: list[JobInfo] = []
+        # While the internal job is running, it is about to be replaced by a job with the next state. Wait for that job.
         for _ in range(BUSY_POLL_MAX_COUNT):
             answer = await self.ask(FindJob(NO_JOB, name))
             found = [info for info in answer.jobs if info.task == SCHEDULE_TASK] if isinstance(answer, JobList) else []
@@ -355,11 +367,13 @@ class ScheduleApi(Channel):
         return None if schedule is None else (info.job, schedule)
 
     async def _store_schedule(self, schedule: RuntimeSchedule, follows: JobId = NO_JOB) -> bool:
-        """Store a schedule, replacing any with the same name.
+        """Store a schedule as a delayed internal job, and replace any stored schedule that has the same name.
+
+        If `follows` is given, store the schedule only if `follows` is still the id of the job that holds it. This check
+        detects that the schedule has been changed or removed in the meantime.
 
         Returns:
-            False if `follows` is given and is no longer the schedule's job, because the schedule has been changed or
-            removed.
+            Whether the schedule was stored.
         """
         (job,) = self.take_ids(1)
         data = encode_params(self, SCHEDULE_TASK, schedule.to_params())
@@ -378,7 +392,7 @@ class ScheduleApi(Channel):
 def _parse_schedule(
     name: object, task: str, params: dict[str, Any], cron: object, tz: object, frequency: object, times: object
 ) -> RuntimeSchedule:
-    """Validate the arguments of `plan`, and return the schedule without its timestamps.
+    """Validate the arguments of `Node.plan`, and return a schedule whose due time and end time are not set yet.
 
     Raises:
         ParamsInvalid: An argument is invalid. The message names it.

@@ -1,14 +1,17 @@
 """The stored state of runtime schedules, which `Node.plan` creates.
 
-Each schedule is one delayed job of the built-in task `runPlan`, whose arguments hold the schedule's whole state. So a
-schedule is replicated and journaled like any delayed job.
+Each schedule is stored in the arguments of a delayed job of the built-in task `runPlan`. The schedule is therefore
+replicated and written to the journal like any delayed job. When the `runPlan` job is due, it takes two steps:
 
-When that job runs, it enqueues the scheduled job, and then the owner atomically replaces it with its successor. If the
-run is interrupted between these two steps, it is repeated. No duplicate results, because the id of the scheduled job is
-derived from the schedule's name and the due time. If the schedule was changed or removed in the meantime, the successor
-is refused.
+1. It enqueues a job of the user's task.
+2. It asks the elected leader to replace it atomically with a new `runPlan` job for the next due time. The leader
+   refuses if the schedule has been changed or removed in the meantime.
 
-After missed due times, only the latest one runs. A due time is skipped if the previous job has not finished.
+If the `runPlan` job is interrupted between the steps, it runs again. Repeating step 1 creates no second job, because
+the id of the user's job is derived from the schedule's name and the due time.
+
+If several due times were missed, a job is enqueued only for the latest. No job is enqueued while the schedule's
+previous job is unfinished.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from ..runtime import cron
 
 @dataclass(frozen=True, slots=True)
 class RuntimeSchedule:
-    """A runtime schedule, as stored in the arguments of its job. Timestamps are milliseconds since the Unix epoch.
+    """The stored state of a schedule that `Node.plan` created. Timestamps are milliseconds since the Unix epoch.
 
     Attributes:
         name: The name of the schedule.
@@ -40,8 +43,8 @@ class RuntimeSchedule:
         at_ms: The next due time.
         last: The id of the most recently enqueued job, or empty if there is none.
         paused: Whether the schedule is paused.
-        params_were_stored: Whether a pause or resume copied `params` from the stored schedule, so that they are not
-            checked again.
+        params_were_stored: True if `params` was copied from the stored schedule in order to pause or resume it. The
+            node then skips its check for sensitive arguments.
     """
 
     name: str
@@ -59,7 +62,7 @@ class RuntimeSchedule:
 
     @classmethod
     def from_params(cls, params: Mapping[str, Any]) -> RuntimeSchedule:
-        """Read a schedule from the arguments of its job, ignoring fields that later versions have added."""
+        """Create a schedule from the job arguments that `to_params` produced. Ignore fields of newer zhero versions."""
         return cls(**{name: value for name, value in params["order"].items() if name in cls.__slots__})
 
     def to_params(self) -> dict[str, Any]:
@@ -68,7 +71,10 @@ class RuntimeSchedule:
 
     @property
     def without_progress(self) -> RuntimeSchedule:
-        """A copy with only the fields that `Node.plan` sets, for comparing two schedules."""
+        """A copy of the schedule in which the fields that change over time, such as the next due time, are reset.
+
+        The copy is used to check whether two schedules have the same settings.
+        """
         return replace(self, at_ms=0, done=0, last="", paused=False, params_were_stored=False)
 
     def next_time_after(self, time_ms: int) -> int | None:
@@ -80,7 +86,7 @@ class RuntimeSchedule:
         return found if found is not None and (not self.until_ms or found <= self.until_ms) else None
 
     def latest_due_time(self, now_ms: int) -> int:
-        """Return the latest due time from `at_ms` up to `now_ms`. Earlier missed times are skipped."""
+        """Return the most recent time at which the schedule was due, between `self.at_ms` and `now_ms`."""
         until_ms = min(now_ms, self.until_ms or now_ms)
         if not self.cron:
             return self.at_ms + max(0, (until_ms - self.at_ms) // self.every_ms) * self.every_ms
@@ -109,5 +115,8 @@ class RuntimeSchedule:
         return f"{self.name} {local_time.isoformat(timespec='minutes' if self.cron else 'milliseconds')}"
 
     def delay_ms(self, now_ms: int) -> int:
-        """Return the delay of the schedule's own job. A paused schedule uses the longest possible delay."""
+        """Return the delay for the internal job that stores this schedule: the time until the schedule is next due.
+
+        If the schedule is paused, return the longest allowed delay.
+        """
         return DURATION_MAX_MS if self.paused else max(1, min(DURATION_MAX_MS, self.at_ms - now_ms))

@@ -1,8 +1,10 @@
-"""Parsing of arguments from the command line, as in `zhero enqueue deploy -p version=1.10`.
+"""Parsing of job arguments from the command line, as in `zhero enqueue deploy -p version=1.10`.
 
-A value should get the type of its parameter's annotation, but the command line does not load the tasks. It therefore
-sends both the raw text (`Enqueue.typed`) and a guess, and the node that receives the job parses the text. The guess is
-used if the parameter has no annotation, or if the node is too old to parse the text.
+Each argument should be converted to the type in its parameter's annotation. The command-line tool cannot do this,
+because it does not load the tasks. It sends the raw text (`Enqueue.typed`), and the node converts the text.
+
+The tool also sends a value whose type it has guessed from the text. This value is used if the parameter has no
+annotation, or if the node runs an older zhero version that cannot convert the text.
 """
 
 from __future__ import annotations
@@ -35,7 +37,8 @@ _PARSERS: dict[type, Callable[[str], Any]] = {
 }
 """For each supported type, the function that parses a command-line argument as a value of that type.
 
-For a union of types, the first parser that succeeds is used, so the parsers that accept the most texts come last.
+The order matters for a union such as `int | str`, where the parsers are tried in this order until one succeeds. `str`
+is last because it accepts every text.
 """
 
 
@@ -81,10 +84,7 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
 
 
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether a string argument must be parsed to match the annotation `hint`.
-
-    That is true if the annotation does not allow `str`, and `parse_as` supports each type that it allows.
-    """
+    """Return whether the annotation `hint` excludes `str` and allows only types that `parse_as` can parse from text."""
     return all(
         kind is not None and kind is not str and (kind in _PARSERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)

@@ -3,16 +3,18 @@
 A job's arguments are a dict with string keys. The *names* of the function's first parameters decide how the function
 receives them:
 
-    (to, subject="hi")          one argument for each key
-    (to, *others)               one argument for each key, where `others` is stored as a list
-    (**values)                  any keys
-    (params)                    the dict itself, unless `params` is annotated with another type
-    (api, to, subject="hi")     the node, then one argument for each key
-    (api, params)               the node, then the dict
+    (to, subject="hi")          each key of the dict is passed as the argument with that name
+    (to, *others)               likewise; the key "others" holds the list of extra positional arguments
+    (**values)                  each key is passed as a keyword argument, whatever its name
+    (params)                    the whole dict is passed, unless `params` is annotated with another type
+    (api, to, subject="hi")     the node is passed as `api`, followed by one argument for each key
+    (api, params)               the node is passed as `api`, followed by the whole dict
 
-A job receives what a direct call with the same arguments would pass, so `enqueue(params={"a": 1})` is equivalent to
-`enqueue({"a": 1})`. Other decorators on the function can add or remove parameters (see `functions`). The annotations
-decide how values are converted to plain data (see `FunctionAdapter`).
+`enqueue` takes arguments in the same way as a direct call of the function. For a function `f(params)`, for example,
+`f.enqueue(params={"a": 1})` is equivalent to `f.enqueue({"a": 1})`.
+
+The module `functions` finds the parameters that other decorators add or remove. `FunctionAdapter` converts the values
+to serializable types.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class Signature:
-    """The calling convention of one task function.
+    """The parameters of a task's function, with methods that check a job's arguments and pass them to the function.
 
     Args:
         function: The function, already bound if it is a method.
@@ -74,9 +76,8 @@ class Signature:
         if self.takes_api:
             if is_serializable(parameters[0].annotation, scope):
                 raise ValueError(
-                    "a first parameter named `api` receives the node, but this function annotates `api` with another "
-                    "type: "
-                    "rename the parameter"
+                    "a first parameter named `api` receives the node, but this function annotates `api` with a type "
+                    "that is not a node: rename the parameter"
                 )
             del parameters[0]
         self.takes_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
@@ -183,15 +184,16 @@ class Signature:
         return next(iter(self._positional), "")
 
     def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Return a copy of `given` that also contains the command-line arguments in `texts`.
+        """Return a copy of the job arguments `given`, with the command-line arguments in `texts` added.
 
-        Each text is parsed as the type in its parameter's annotation. A string in `given` is parsed too if its
-        annotation does not allow strings, because JSON has no dates or decimals.
+        Each string in `texts` is converted to the annotated type of its parameter. A string in `given` is also
+        converted if its parameter's annotation does not allow `str`.
 
         Raises:
-            ParamsInvalid: A text cannot be parsed as its annotated type.
+            ParamsInvalid: A string cannot be converted to the annotated type.
         """
         hints, params = self.adapter.hints(), dict(given)
+        # `given` was decoded from JSON, where values such as dates and decimals can only be written as strings.
         strings = {
             name: value
             for name, value in given.items()
@@ -207,7 +209,10 @@ class Signature:
         return params
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the job's arguments for a call of the form `enqueue(params={...})`."""
+        """Return the job's arguments for a task whose function takes one `params` dict, given the enqueue keywords.
+
+        For `enqueue(params={...})`, the result is a copy of that dict.
+        """
         wrong = next((name for name in kwargs if name in self._unreachable), None)
         if wrong is not None:
             raise ParamsInvalid(
@@ -296,14 +301,12 @@ class Signature:
         return lambda params: function(**params)
 
     def _pop_positional(self, params: dict[str, Any]) -> list[Any]:
-        """Remove the positional arguments from `params`, and return them in order.
-
-        The list ends at the first parameter that has no value in `params`. But if there are values for `*args`, default
-        values fill the gaps.
-        """
+        """Remove from `params` the arguments that are passed to the function by position, and return them in order."""
         rest = params.pop(self._var_positional, ())
         positional: list[Any] = []
         for name, default in self._positional.items():
+            # Stop at the first parameter that has no value. But values for `*args` can be passed only after all
+            # positional parameters, so in that case use the default of each parameter that has no value.
             if name not in params and not rest:
                 break
             positional.append(params.pop(name, default))

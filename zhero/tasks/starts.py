@@ -1,7 +1,7 @@
-"""The implementation of `Limit.take`, which lets code outside a job wait for a limit.
+"""The implementation of `Limit.take`, with which code outside a job can share a rate or concurrency limit with jobs.
 
-Each call enqueues an empty job that has the limit, and waits for that job. Callers and real jobs therefore share one
-queue and one counter.
+`Limit.take` enqueues a job that does nothing but is subject to the limit, and waits until that job has run. The limit
+therefore counts these calls and real jobs together.
 """
 
 from __future__ import annotations
@@ -38,20 +38,23 @@ class NodePermitSource:
         return node
 
     async def take(self, cost: int) -> None:
-        """Wait until the limit has allowed `cost` jobs to start."""
+        """Enqueue `cost` empty jobs that are subject to the limit, and wait until they have run."""
         no_params: dict[str, Any] = {}
         for job in await enqueue_all(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", [no_params] * cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
-        """Block the calling thread until the limit has allowed `cost` jobs to start."""
+        """Enqueue `cost` empty jobs that are subject to the limit, and block the calling thread until they have run."""
         deadline_s = None if timeout is None else time.monotonic() + timeout
         for job in [enqueue_soon(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", {}) for _ in range(cost)]:
             job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
 
 
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
-    """Return a dict of the internal tasks that implement `Limit.take`: one task for each named limit in `tasks`."""
+    """Return the internal tasks whose empty jobs `Limit.take` enqueues, by task name.
+
+    There is one internal task for each named limit that any of `tasks` uses.
+    """
     return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for owner in tasks for limit in owner.limits}
 
 
@@ -63,7 +66,7 @@ def _start_of(limit: Limit) -> Task:
 
 
 def bind_limits(node: Channel, tasks: Iterable[Task]) -> None:
-    """Make `Limit.take` use this node for all shared limits of the given tasks."""
+    """Connect each named limit of `tasks` to `node`, so that `Limit.take` sends its requests to that node."""
     for owner in tasks:
         for limit in owner.limits:
             limit.starts = NodePermitSource(node, limit.name)

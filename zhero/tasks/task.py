@@ -4,11 +4,11 @@ A task can be defined in three forms: a function decorated with `@zhero.task`, a
 `zhero.task_from`. Each form produces a `Task` that holds the parsed options (`TaskDefinition`), a description of the
 function's parameters (`Signature`), and the function itself.
 
-Defining a task does not register it anywhere: each node is given its tasks explicitly. At enqueue time, a task uses the
-node chosen with `on`, or else the default node (see `default_node`).
+Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
+the node that was chosen with `Task.on`. If no node was chosen, it uses the node that `default_node` returns.
 
-For type checkers, `enqueue` takes its parameter and result types from `run`. `tests/typing` checks these types with
-mypy and pyright.
+Type checkers derive the parameter types and the result type of `enqueue` from the task's `run` method. The tests in
+`tests/typing` verify these types with mypy and pyright.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class HasApiParamsRun(Protocol[C_co]):
 
 
 class Task(TaskInternals):
-    """A unit of work that can be enqueued and run by any node that has it.
+    """A named function, with its options, that the nodes of a cluster can run as background jobs.
 
     Most tasks are created by decorating a function with `@zhero.task`, which accepts the attributes below as keyword
     arguments (except `function_name`). You can also subclass `Task`, set the attributes on the class, and define `run`:
@@ -76,8 +76,8 @@ class Task(TaskInternals):
             shortcut such as "@daily".
         tz: The time zone of `cron`, as a name or a `ZoneInfo`.
         jitter: The maximum extra delay of each cron run, so that runs do not all start at the same time.
-        max_late: How late a cron run may start before it is skipped. With None, the most recent missed run starts
-            however late it is.
+        max_late: The maximum time by which a cron run may start late. A run that would start later is skipped. With
+            None, there is no maximum, and the most recent missed run always starts.
         announce: Whether to log the start and the end of each job. Errors are always logged.
         timeout: The time limit of one run, or None for no limit.
         retries: How many times a failed job is run again.
@@ -86,8 +86,8 @@ class Task(TaskInternals):
             crashes of the job's process are retried regardless of this option.
         discard_on: The exception class, or tuple of classes, that discards the job as if it had raised `Discard`.
         priority: An integer from -100 to 100. Jobs with a higher priority run first.
-        backups: How many other nodes (0 to 2) must store a replica of a job before it is accepted. None uses the
-            setting of the node that receives the job.
+        backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. With None, the
+            `backups` setting of the node that receives the job applies.
         max_running: Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no
             limit.
         rate: Rate limit: how many jobs may start per interval in the whole cluster, such as "100/min". None means no
@@ -102,12 +102,13 @@ class Task(TaskInternals):
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
         sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
-        unique: Deduplication: True compares all arguments, a parameter name or a tuple of names compares only those,
-            and a `Unique` gives full control. Enqueueing a duplicate returns the existing job.
-        middleware: Middleware that wraps each enqueue call and each run of this task, inside the node's middleware. See
-            `zhero.Middleware`.
-        version: The version of this definition. If nodes have different versions, as during a rolling deploy, the
-            highest one applies.
+        unique: Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a
+            parameter name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the
+            existing job. Pass a `Unique` for other behavior.
+        middleware: Middleware that wraps each enqueue call and each run of this task. The node's middleware wraps the
+            task's middleware. See `zhero.Middleware`.
+        version: The version number of this task definition. If nodes define the task with different versions, as during
+            a rolling deploy, the cluster uses the definition with the highest version.
         function_name: The module and qualified name of the function or class. zhero sets this attribute.
     """
 
@@ -330,7 +331,7 @@ class Task(TaskInternals):
             clone._job_options = replace(clone._job_options, unique=task._unique_rule(unique))
         if clone._job_options.unique is not None and clone._job_options.key is not None:
             raise ParamsInvalid(
-                f"task {task.name}: `id` and `unique` cannot be combined, because the id already deduplicates the job"
+                f"task {task.name}: `id` and `unique` cannot be combined, because both deduplicate jobs: remove one"
             )
         return cast("Self", clone if clone._instance is None else clone._instance)
 

@@ -16,10 +16,10 @@ from ..errors import ParamsInvalid
 from .signature import Signature
 
 DEFAULT_MAX_BYTES = 1000
-"""The maximum encoded size of a default argument value that deduplication takes into account.
+"""The maximum encoded size of a parameter's default value that is used when jobs are compared for deduplication.
 
-Normally, a job that passes a default value explicitly is a duplicate of a job that omits the argument. If the default
-value is larger than this limit, the two jobs are not duplicates.
+If the default is within this size, a job that omits the argument is a duplicate of a job that passes the default value.
+If the default is larger, these two jobs are not duplicates.
 """
 
 
@@ -38,13 +38,18 @@ class Unique:
 
     Attributes:
         by: The name, or names, of the parameters to compare. By default, all parameters are compared.
-        then: What enqueueing a duplicate does. "keep" returns the existing job. "replace" gives a waiting job the new
-            arguments and start time, or creates a second job if the first is running. "again" is like "replace", but
-            the second job starts only after the first has finished. "raise" raises `AlreadyQueued`.
-        per: For "keep" and "raise": for how long after a job was enqueued new jobs count as its duplicates, even if the
-            job has succeeded, in seconds or as a `timedelta`. With None, a job blocks duplicates until it finishes.
-        max_wait: For "replace" and "again": the longest time that replacements can postpone a job after it was first
-            enqueued, in seconds or as a `timedelta`. None means no maximum.
+        then: What happens when a duplicate of an existing job is enqueued.
+
+            - "keep": The existing job is returned unchanged.
+            - "replace": If the existing job is waiting, it gets the new arguments and start time. If the existing job
+              is running, a second job is created.
+            - "again": Like "replace", but the second job starts only after the running job has finished.
+            - "raise": The enqueue call raises `AlreadyQueued`.
+        per: The deduplication window, in seconds or as a `timedelta`. The window starts when a job is enqueued, and
+            continues even if the job succeeds. With None, the window ends when the job finishes. Only for "keep" and
+            "raise".
+        max_wait: The longest time by which duplicates can postpone a job, in seconds or as a `timedelta`. The time is
+            measured from the job's first enqueue. None means no maximum. Only for "replace" and "again".
     """
 
     by: str | Collection[str] = ()
@@ -104,9 +109,10 @@ def _parse_names(value: object) -> tuple[str, ...]:
 
 
 def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
-    """Return a copy of the deduplication rule that includes the default values of the compared parameters.
+    """Return a copy of the deduplication rule that includes the default values of the function's parameters.
 
-    A job that omits an argument is then a duplicate of a job that passes the default value.
+    The rule uses a default value when a job omits the argument. Such a job is then a duplicate of a job that passes the
+    default value explicitly.
     """
     defaults: dict[str, Any] = {}
     for name, default in signature.defaults.items():

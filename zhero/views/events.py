@@ -80,11 +80,15 @@ class MemberEvent:
     Attributes:
         kind: The type of event.
 
-            - "joined", "left": The member joined the cluster, or left it gracefully.
-            - "suspected", "refuted": The member's heartbeats stopped, or the member proved to be alive after all.
+            - "joined": The member joined the cluster.
+            - "left": The member left the cluster gracefully.
+            - "suspected": The member's heartbeats stopped.
+            - "refuted": The suspected member proved to be alive.
             - "died": The member was declared dead.
-            - "lagging", "recovered": The member's event loop is delayed, or runs on time again.
-            - "unresponsive", "responsive": The member sends heartbeats but answers no requests, or answers again.
+            - "lagging": The member's event loop is delayed.
+            - "recovered": The member's event loop is no longer delayed.
+            - "unresponsive": The member sends heartbeats but answers no requests.
+            - "responsive": The member answers requests again.
             - "outdated": The member runs a zhero version that is too old for this cluster. `detail` is that version.
             - "owner_changed": The member became the elected leader (the owner), which manages the delayed queue.
         name: The member's name.
@@ -108,9 +112,11 @@ class JobEvent:
     Attributes:
         kind: The type of event.
 
-            - "queued", "started": The job was accepted, or a run began.
-            - "merged": A duplicate of this `unique` job was enqueued and merged into it.
-            - "retried", "snoozed": A run ended, and the job will run again.
+            - "queued": The job was accepted.
+            - "started": A run of the job began.
+            - "merged": A duplicate of this job was enqueued, and the `unique` option merged it into this job.
+            - "retried": A run failed, and the job will run again.
+            - "snoozed": The job postponed itself by raising `Snooze`, and will run again.
             - Any other value is the final status of a finished job, such as "succeeded" or "failed".
         id: The id that the application gave the job, or else 32 hexadecimal digits.
         name: The name of the job's task.
@@ -135,12 +141,14 @@ class TaskEvent:
         kind: The type of event.
 
             - "scheduled", "unscheduled": The task's schedule started or stopped.
-            - "left_out": A cron run was skipped, because it was too late or the previous run had not finished.
-            - "paused", "resumed": The task was paused or resumed. `detail` has the arguments that select its jobs.
-            - "missing": Jobs are waiting for the task, but no member defines it.
+            - "left_out": A cron run was skipped, because it would have started too late or because the previous run had
+              not finished.
+            - "paused", "resumed": The task was paused or resumed. If the pause applies only to jobs with certain
+              argument values, `detail` has those values.
+            - "missing": Jobs of the task are waiting, but no member defines the task.
             - "mixed": Members have different definitions of the task.
-            - "renamed": Jobs were enqueued for a function that no longer exists. They run the function that now has the
-              task's name.
+            - "renamed": The task now uses a different function than when its jobs were enqueued. No worker has the old
+              function, so the jobs run the new function.
         name: The name of the task.
         detail: Additional information, as text.
     """
@@ -158,22 +166,23 @@ class NodeEvent:
         kind: The type of event.
 
             - "joined": The node became a member of the cluster.
-            - "paused", "confirmed": The process stalled, so the node starts no jobs for now; or another member has
-              since confirmed that the node is still a member, so it starts jobs again.
-            - "majority_lost", "majority_found": The node sees too few members to start or accept jobs, or sees enough
-              again.
-            - "reborn": The node rejoins, because other members had declared it dead.
+            - "paused": The node's process stalled. The node starts no jobs until its membership is confirmed.
+            - "confirmed": Another member confirmed that the node is still a member. The node starts jobs again.
+            - "majority_lost": The node cannot reach a majority of the members, so it neither starts nor accepts jobs.
+            - "majority_found": The node can reach a majority of the members again.
+            - "reborn": The node is rejoining the cluster, because other members had declared it dead.
             - "identity_taken": Another process uses this node's id, so this node stops.
             - "took_over": The node took over the jobs of a member that died or left.
-            - "doubtful": Some jobs that were taken over are at-most-once jobs and may already have started. They wait
-              until that member returns or an operator decides.
+            - "doubtful": The node took over at-most-once jobs that may already have started on a lost member. The jobs
+              wait until that member returns, or until an operator retries or cancels them.
             - "degraded": The number of under-replicated jobs changed.
             - "recovered": The node restored jobs from its journal.
-            - "disk_full", "disk_has_room": The journal's disk is full and new jobs are refused, or it has space again.
-            - "disk_failed": The journal failed permanently. The node stops if a journal was configured explicitly, and
-              otherwise continues without one.
-            - "journal_late", "journal_caught_up": The default journal is behind because its disk is full or slow (jobs
-              do not wait for it), or it has caught up.
+            - "disk_full": The journal's disk is full, so new jobs are refused.
+            - "disk_has_room": The journal's disk has free space again.
+            - "disk_failed": The journal failed permanently. If the journal was configured explicitly, the node stops.
+              Otherwise the node continues without a journal.
+            - "journal_late": Writes to the default journal are delayed by a full or slow disk. Jobs are still accepted.
+            - "journal_caught_up": Writes to the journal are no longer delayed.
         detail: Additional information, as text.
         jobs: The number of jobs, for "took_over", "doubtful", "recovered" and "degraded". For "degraded", 0 means that
             all jobs are fully replicated again.
@@ -298,7 +307,7 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
         case engine_events.TaskMissing(task, waiting):
             return TaskEvent("missing", task, f"{waiting} jobs wait")
         case engine_events.TaskMixed(task, others, _):
-            return TaskEvent("mixed", task, f"{others} members have another definition")
+            return TaskEvent("mixed", task, f"{others} members define the task differently")
         case engine_events.FunctionMissing(task, function, replacement):
             return TaskEvent("renamed", task, f"{replacement} runs in place of {function}")
         case engine_events.DeadLetterDropped() | engine_events.ReportIgnored() | engine_events.PeerMisbehaved():

@@ -1,10 +1,10 @@
-"""Reporting to error trackers, such as Sentry, of those job failures that middleware cannot see.
+"""Reporting of job failures to error trackers such as Sentry, for the failures that middleware cannot catch.
 
-Middleware sees only exceptions raised inside it. It misses timeouts, errors in child processes and jobs that finish
-because their node died. Exactly one node reports each such failure. The node that ran the job reports a failed run. The
-node that stores the job (its primary) reports a crashed or lost job, because the node that ran it may no longer exist.
+Middleware catches only the exceptions that a task raises in the node's process. It does not catch timeouts, errors in
+child processes, or the loss of a job when its node dies.
 
-Reporters are registered for the whole process, because the clients of error trackers are process-wide too.
+Exactly one node reports each failure. A failed run is reported by the node that ran the job. A crashed or lost job is
+reported by the node that stores the job (its primary), because the node that ran the job may be dead.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from ..core.schema.values import Disposition, Failure, Run, RunReport, Status
 from ..diagnostics.logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"
-"""The name of an attribute that marks the log records about finished jobs.
+"""The name of the attribute that zhero sets on each log record about a finished job.
 
-An error tracker can ignore these records, so that it does not report a job's failure twice.
+This module already reports failed jobs to error trackers. A tracker that also collects log records can skip the records
+with this attribute, so that it does not report the same failure twice.
 """
 
 _REPORTED_BY_PRIMARY = {
@@ -42,6 +43,7 @@ class FailureReport:
     headers: CarriedHeaders = ()
 
 
+# The reporters are registered for the whole process, because the clients of error trackers are process-wide too.
 REPORTERS: set[Callable[[FailureReport], None]] = set()
 
 

@@ -103,10 +103,9 @@ def sanitize_untrusted(text: str) -> str:
 
 
 def format_event(event: EngineEvent) -> tuple[int, str] | None:
-    """Return the `logging` level and text for an event, or None if it is not logged.
+    """Return the `logging` level and the log text for an event, or None if the event is not logged.
 
-    The text is one line without control characters. If a traceback follows that line, the traceback is indented, so
-    that no part of it can look like a separate log line.
+    The text is one line in which control characters are escaped. For a failed job, an indented traceback may follow.
     """
     entry = _format_unescaped(event)
     if entry is None:
@@ -118,6 +117,7 @@ def format_event(event: EngineEvent) -> tuple[int, str] | None:
         and event.failure is not None
         and event.failure.traceback
     ):
+        # Indent the traceback, so that none of its lines can be mistaken for a separate log line.
         text += "\n" + indented(event.failure.traceback.rstrip())
     return level, text
 
@@ -231,7 +231,7 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
                 logging.WARNING,
                 f"! member unresponsive {_member_fields(member)} endpoint={member.endpoint} waited={waited_ms}ms: it "
                 "sends heartbeats but answers no requests; check that both nodes can reach each other's port, or "
-                "restart it",
+                "restart that member",
             )
         case ProcessPaused(duration_ms):
             return (
@@ -280,7 +280,8 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
         case DiskFull():
             return (
                 logging.ERROR,
-                "! journal disk full: new jobs are refused and running jobs continue; free space or raise the quota",
+                "! journal disk full: new jobs are refused and running jobs continue; free space or raise the disk "
+                "quota",
             )
         case DiskFailed(reason):
             return (

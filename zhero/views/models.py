@@ -31,7 +31,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _ACTIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 _INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
 _MAX_DEPTH = 100
-"""The nesting depth at which `to_json_value` replaces a container with "..."."""
+"""The maximum nesting depth that `to_json_value` converts. A deeper list or dict is replaced by the string "..."."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,23 +45,23 @@ class JobView:
         params: The arguments as they were enqueued, with "(hidden)" in place of `sensitive` values. Empty if this
             process cannot decode them.
         state: The job's state, such as "ready", "running" or "dead".
-        queue: The queue that holds the job, or None if there is none, as for a dead letter.
+        queue: The queue that holds the job, or None if there is none, for example after a permanent failure.
         priority: The priority, from -100 to 100. Higher values run first.
         attempt: The number of the latest run, or 0 if the job has never started.
         tries: The number of finished runs that count against `retries`.
         enqueued_at: The time at which the job was enqueued.
         run_at: The earliest time at which the job may start, or None if it has no start time.
         started_at: The start time of the latest run.
-        node: The name of the member to which the job is assigned, or the start of its id if the name is unknown.
+        node: The name of the member to which the job is assigned. If that name is unknown, a prefix of the member's id.
         parent: The id of the broadcast or workflow that the job belongs to, if any.
-        number: The number of the scheduled run, for a periodic task. Otherwise 0.
+        number: For a job of a periodic task, the sequence number of the scheduled run. For other jobs, 0.
         status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none.
         error: The error type and message of the last finished run.
         traceback: The traceback of that error, from the process that ran the job.
-        ended_at: The time at which the last run finished. Set only for a dead letter.
+        ended_at: The time at which the last run finished. Set only if the job has failed permanently.
         progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
-        waits_for: For a workflow step, the task names of up to three steps that it waits for. For a workflow, the task
-            names of steps that are running or ready to run.
+        waits_for: The task names of the workflow steps that this job waits for. If the job is a step, up to three of
+            its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
     """
 
     id: str
@@ -91,8 +91,8 @@ class JobView:
         """Create a `JobView` from the engine's internal description of a job.
 
         Args:
-            info: The job, as the core reports it.
-            names: The names of the known members, by incarnation.
+            info: The engine's description of the job.
+            names: A map from each member's identity (`Incarnation`) to the member's name.
         """
         queue = QUEUE_BY_STATE.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
@@ -180,11 +180,11 @@ class MemberView:
         joined: The member's position in the order of joining. The oldest member has the lowest number.
         lagging: Whether the member is alive but its event loop is delayed.
         silent_ms: The time since the member was last seen.
-        is_me: Whether the member is the node in this process that served the query.
+        is_me: Whether the member is the local node on which the query was called.
         degraded: The number of the member's jobs that are under-replicated.
         fenced: Whether the member neither starts nor accepts jobs, because it uses `partition="majority"` and cannot
             reach a majority of the members.
-        answered: Whether the member replied to the query. If not, the other fields come from its peers.
+        answered: Whether the member replied to the query. If not, other members supplied this snapshot's data.
     """
 
     id: str
@@ -210,9 +210,9 @@ class MemberView:
         """Create a `MemberView` from the engine's internal description of a member.
 
         Args:
-            status: The member, as the core reports it.
-            me: The incarnation of the node in this process, if there is one.
-            silent: The names of members that did not reply.
+            status: The engine's description of the member.
+            me: The identity of the local node, which is used to set `is_me`. None if there is no local node.
+            silent: The names of members that did not reply to the status query.
         """
         member = status.member
         return cls(
@@ -247,7 +247,7 @@ class PlanView:
     Attributes:
         name: The name of the task.
         frequency_ms: The interval between runs, or 0 for a cron schedule.
-        number: The number of the latest scheduled run.
+        number: The sequence number of the latest scheduled run.
         due_in_ms: The time until the next run, or None while a run is in progress or the schedule is stopped.
         stopped: Whether the schedule is stopped.
         cron: The cron expression, or None for an interval schedule.
@@ -298,11 +298,11 @@ class ClusterView:
         uptime_ms: The uptime of the node that served the query.
         degraded: The number of under-replicated jobs on all members.
         silent: The names of members that did not reply. Their jobs are not counted.
-        mixed: The tasks that members define differently.
+        mixed: The tasks whose definitions differ between members.
         pauses: The tasks that are currently paused with `pause`.
         waits_ms: The longest time that any ready job has been waiting, or 0 if none is waiting.
-        limited: The number of jobs that wait for each limit, by limit name. A task's own limit is named after the task,
-            as in `sync()`.
+        limited: The number of jobs that each rate limit or concurrency limit blocks, by limit name. A limit that is set
+            in a task's options has the task's name followed by parentheses, such as `sync()`.
     """
 
     members: tuple[MemberView, ...]
@@ -415,13 +415,10 @@ def _fields_to_dict(view: View) -> dict[str, Any]:
 
 
 def _decode_params(data: bytes) -> dict[str, Any]:
-    """Decode job arguments, or return an empty dict if that fails.
-
-    A different version of zhero may have encoded the arguments, and job lists must still show the job.
-    """
+    """Decode job arguments, or return an empty dict if they cannot be decoded."""
     try:
         params = decode(data)
-    except ParamsInvalid:
+    except ParamsInvalid:  # Another zhero version may have encoded the arguments. Job lists must still show the job.
         return {}
     return cast("dict[str, Any]", params) if isinstance(params, dict) else {}
 

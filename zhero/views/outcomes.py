@@ -1,7 +1,8 @@
 """Job outcomes as callers see them: the exception of a failed job, and the per-member results of a broadcast.
 
-An exception leaves its process only as text. This module turns that text into a `JobFailed`, which has the remote
-traceback both as an attribute and as a note that Python prints.
+When a task raises an exception, the caller's process receives only the exception's text. This module builds a
+`JobFailed` exception from that text. The task's traceback is stored in `remote_traceback`, and is also added as an
+exception note so that Python prints it.
 """
 
 from __future__ import annotations
@@ -51,10 +52,8 @@ def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
 
 
 def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
-    """Return the exception for a broadcast job (`scope="all"`) that did not succeed on one member.
-
-    If that member died or left, the exception is `JobLost`, because the job cannot be moved to another member.
-    """
+    """Return the exception that describes why a broadcast job, which runs on every member, failed on `member`."""
+    # The member died or left. Its part of the broadcast cannot be moved to another member, so that part is lost.
     if outcome.status is Status.LOST:
         return JobLost(
             f"{task} is lost: {member} died or left before it finished the job (job {job_id})", job_id=job_id
@@ -64,7 +63,7 @@ def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> J
 
 @dataclass(frozen=True, slots=True)
 class MemberOutcome(Generic[R_co]):
-    """The outcome of a broadcast (`scope="all"`) on one member.
+    """The outcome on one member of a broadcast job (`scope="all"`), which runs on every member.
 
     Attributes:
         member: The member's name.
@@ -81,9 +80,9 @@ class MemberOutcome(Generic[R_co]):
 
 
 class Outcomes(Mapping[str, MemberOutcome[R_co]]):
-    """The result of a broadcast (`scope="all"`): a mapping from member name to `MemberOutcome`.
+    """The result of a broadcast job, which runs on every member: a mapping from member name to `MemberOutcome`.
 
-    If several members have the same name, each key ends with the start of the member's id, as in `web-1a2b3c4d`.
+    If several members have the same name, a prefix of each member's id is appended to its name, as in `web-1a2b3c4d`.
     """
 
     __slots__ = ("_members",)
@@ -98,7 +97,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
         """Create the `Outcomes` of a broadcast job from the results of the individual members.
 
         Args:
-            parts: The finished child jobs, one for each member.
+            parts: The result of the job on each member.
             job_id: The id of the broadcast job.
             task: The name of the task.
             load: A function that converts each decoded result to the task's return type.

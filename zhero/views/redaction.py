@@ -3,9 +3,11 @@
 `redact_params` hides sensitive arguments in job views and command output. A `Redactor` hides their values wherever they
 occur in errors, tracing spans and Sentry events. `redact_keys` hides secret keys in error messages.
 
-An exception leaves its process only as text, which then reaches logs, events, dead letters and waiting callers. The
-worker therefore redacts that text once, when the run finishes, and later code can treat it as safe. The argument values
-themselves still travel with the job, and argument names are not secret.
+When a task raises an exception, the worker converts the exception to text and redacts that text once. Logs, events,
+dead letters and waiting callers all receive the redacted text, so they need no redaction of their own.
+
+Redaction affects only what is displayed. The job itself still contains the real argument values. The names of the
+arguments are never hidden.
 """
 
 from __future__ import annotations
@@ -19,9 +21,9 @@ from urllib.parse import quote, quote_plus
 HIDDEN = "(hidden)"
 """The placeholder for a redacted value."""
 SUBSTRING_MIN_LENGTH = 4
-"""A sensitive value with at least this many characters is hidden even if it is part of a longer word.
+"""The minimum length at which a sensitive value is redacted even where it is part of a longer word.
 
-A shorter value is hidden only as a whole word. Otherwise the sensitive value `1` would hide every digit 1 in the text.
+A shorter value is redacted only where it is a whole word. Otherwise, the value `1` would hide every digit 1 in a text.
 """
 LEAVES_MAX_COUNT = 1_000
 """The maximum number of scalar values that a `Redactor` searches for in a text.
@@ -38,7 +40,8 @@ _SECRET_KEY_PATTERN = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  #
 def redact_keys(text: str) -> str:
     """Replace every secret key from `zhero keygen` in the text with `HIDDEN`.
 
-    Keys are recognized by their prefix, so a key that was passed by mistake, for example as a path, is hidden too.
+    Any string that has the prefix and format of a key is hidden. This includes a key that an error message quotes
+    because the user passed it in the wrong setting.
     """
     return _SECRET_KEY_PATTERN.sub(rf"\g<1>{HIDDEN}", text)
 
@@ -59,8 +62,9 @@ def redact_params(params: Mapping[str, Any], names: Collection[str]) -> dict[str
 class Redactor:
     """A filter that hides the values of sensitive arguments in text.
 
-    It searches for every scalar in those arguments, including dict keys, in each common text form. It cannot recognize
-    a value that the task derives from a secret.
+    The filter searches for every scalar value in those arguments, including dict keys. It also recognizes common
+    encodings of each value, such as JSON and URL encoding. It cannot recognize a value that the task has computed from
+    a sensitive value.
 
     Args:
         params: The arguments of a job.
@@ -84,7 +88,8 @@ class Redactor:
 
         Args:
             text: The text to redact.
-            truncated_at: The end at which the text may have been truncated. A partial value at that end is hidden too.
+            truncated_at: "begin" or "end" if the text may have been cut off at that side. The cut can leave only a part
+                of a sensitive value in the text, and that part is hidden too.
         """
         if self._hide_all:
             return HIDDEN
@@ -135,9 +140,10 @@ def _replace_ranges(text: str, ranges: list[tuple[int, int]]) -> str:
 
 
 def _partial_match_length(text: str, value: str, end: str) -> int:
-    """Return how many characters of `value` remain in `text` if truncating the text has cut through the value.
+    """Return the length of the fragment of `value` that is left at the edge of a truncated text, or 0 if there is none.
 
-    `end` is "begin" if the start of the text was removed, and "end" if its end was removed.
+    If `end` is "begin", look for a suffix of `value` at the start of `text`. If `end` is "end", look for a prefix of
+    `value` at the end of `text`.
     """
     for length in range(min(len(value) - 1, len(text)), 0, -1):
         if text.startswith(value[-length:]) if end == "begin" else text.endswith(value[:length]):
@@ -172,7 +178,8 @@ def _text_forms(leaf: object) -> Iterator[str]:
 
 
 def _leaves(value: object) -> Iterator[object]:
-    """Yield every scalar in a nested value, including dict keys. Decoded values cannot contain cycles."""
+    """Yield every scalar in a nested value, including dict keys."""
+    # No check for cycles is needed, because the value was decoded from bytes and so cannot refer to itself.
     stack = [value]
     while stack:
         item = stack.pop()

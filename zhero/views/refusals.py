@@ -49,7 +49,7 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroErr
     """Return the exception for a request that the engine refused.
 
     Args:
-        refused: The refusal. Its detail is the task name, job id or limit concerned.
+        refused: The engine's reply. Its `detail` field names the task, job or limit that caused the refusal.
         jobs: The ids of the jobs that the request tried to enqueue.
     """
     if refused.reason is Refusal.NOT_ACCEPTED:

@@ -1,4 +1,4 @@
-"""The dashboard, metrics and health probes, as an ASGI or WSGI application that you can mount in your own.
+"""The dashboard, metrics and health probes, as an ASGI or WSGI application to mount in your web application.
 
     app.mount("/jobs", zhero.web.app(allow=lambda request: request.scope["session"].get("admin")))
 
@@ -29,14 +29,14 @@ def app(
 
     Args:
         node: The node or client to query, or a function that returns it. The default is the node in this process.
-        allow: A function that receives the `Request` and returns whether it may view the dashboard. A returned string
-            grants access and names the user in the log. It may be a coroutine function. By default, requests need the
-            token.
-        read_only: Whether to forbid changes. It may be a function of the request, like `allow`.
+        allow: A function or coroutine function that receives the `Request` and returns whether to grant access. It can
+            return a user name instead of True, and the log then shows that name for the user's actions. Without
+            `allow`, each request needs the dashboard token.
+        read_only: Whether to forbid changes. Pass a function that receives the `Request` to decide for each request.
         token: The dashboard token. The default is `ZHERO_DASHBOARD_TOKEN`, or else a token derived from the cluster's
             secret.
-        metrics_token: The bearer token for `/metrics`. The default is `ZHERO_METRICS_TOKEN`. Without either, `/metrics`
-            is open.
+        metrics_token: The bearer token for `/metrics`. The default is `ZHERO_METRICS_TOKEN`. If that variable is not
+            set either, `/metrics` needs no authentication.
 
     Raises:
         ConfigError: A token is malformed, or both `allow` and `token` are given.

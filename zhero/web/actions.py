@@ -132,7 +132,7 @@ async def _pause(hub: Hub, payload: Payload) -> list[str]:
 
 
 async def _resume(hub: Hub, payload: Payload) -> bool:
-    """Remove all pause rules of a task, and return whether the task had any."""
+    """Resume a task by removing all its pause rules. Return whether the task had any pause rules."""
     name = _string_field(payload, "task")
     resumed = [await hub.resume(name, pause.where) for pause in (await hub.status()).pauses if pause.name == name]
     return any(resumed)

@@ -121,5 +121,5 @@ def _handle_wsgi(site: Dashboard, environ: dict[str, Any]) -> Response:
 
 
 def _redirect_to_slash(path: str) -> Response:
-    """Redirect to the path with a trailing slash, which the page's relative links require."""
+    """Return a redirect to `path` with a slash appended. The dashboard's relative links work only with that slash."""
     return text_response(307, "", Location=f"{path.rpartition('/')[2]}/")

@@ -1,7 +1,8 @@
 """Access control: who may view the dashboard, and who may change things through it.
 
-The dashboard is closed by default. A request needs a token, unless the application supplies `allow`. The origin of a
-request grants nothing, because a reverse proxy makes every request look local.
+By default, every request needs a token. An application can replace the token check with its own function (`allow`).
+
+Requests from localhost are not trusted by default, because behind a reverse proxy all requests come from localhost.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ The function can return a user name instead of True to grant access.
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
 WRONG_PASSWORD_DELAY_S = 0.5
-"""The delay of the reply to a wrong password."""
+"""How long the server waits before it replies to a wrong password, in order to slow down password guessing."""
 HOW_TO_GET_TOKEN = (
-    "run `zhero ui --print-token` in the application's directory, with the same user and environment variables"
+    "run `zhero ui --print-token` in the application's directory, with the same user and environment variables "
+    "as the application"
 )
 
 _COOKIE_PREFIX = "zhero-token-"
@@ -45,9 +47,10 @@ class Visitor:
 
 
 def local(request: Request) -> bool:
-    """Allow requests that appear to come from this machine: `allow=zhero.web.local`.
+    """Return whether a request appears to come from this machine. Pass this function as `allow=zhero.web.local`.
 
-    For development only. Behind a reverse proxy on the same machine, this can admit everyone.
+    Use it only in development. A reverse proxy on the same machine can make remote requests look local, and everyone
+    would then have access to the dashboard.
     """
     try:
         host = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
@@ -143,13 +146,13 @@ class Guard:
 
 
 def csrf_error(request: Request) -> str:
-    """Check a request that changes state for cross-site request forgery (CSRF).
+    """Check a state-changing request for cross-site request forgery (CSRF).
 
-    Return the reason for refusing the request, or "" if the request is safe.
-
-    The request must be JSON and must come from the dashboard's own origin. This is sufficient, because an HTML form
-    cannot send JSON, and a script cannot send a request without revealing its origin.
+    The request is safe if its content type is JSON and it comes from the dashboard's own origin. Return "" for a safe
+    request. Otherwise return the reason for refusing the request.
     """
+    # These two checks are sufficient. An HTML form on another site cannot send JSON. A script on another site can, but
+    # the browser then adds a header that names the script's origin.
     content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if content_type != "application/json":
         return "the request must have the content type application/json"

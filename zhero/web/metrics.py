@@ -1,8 +1,10 @@
-"""`/metrics` in the Prometheus text format.
+"""The `/metrics` endpoint, in the Prometheus text format.
 
-Any node reports the whole cluster. Per-member series carry the label `node` and disappear when the member leaves, so
-apply `rate` or `increase` before summing. A job is counted by the node that stores it (its primary), and its duration
-is reported by the node that ran it. Members that run an earlier release omit the series that they do not know.
+Every node returns the metrics of the whole cluster. A time series about one member has the label `node`, and disappears
+when that member leaves. A sum of counters would then drop, so apply `rate` or `increase` before you sum over members.
+
+The job counters come from the node that stores the job (its primary). The run durations come from the node that ran the
+job. A member with an older zhero version omits the metrics that were added after that version.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _STATES = {
 
 _Labels = Mapping[str, str]
 _Samples = Iterable[tuple[str, _Labels, float]]
-"""The samples of one metric. Each has a suffix for the metric name, labels and a value."""
+"""The samples of one metric. Each sample is a tuple of a metric name suffix (such as "_sum"), labels and a value."""
 
 
 async def render_metrics(hub: Hub) -> str:
@@ -65,9 +67,9 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
         "Number of members that did not reply to the metrics query",
         [("", {}, len(status.unreachable))],
     )
-    help_text = "Tasks that have waiting jobs but that no member defines"
+    help_text = "Number of tasks that have waiting jobs but are not defined on any member"
     yield _format_family("zhero_tasks_missing", "gauge", help_text, [("", {}, len(status.missing))])
-    help_text = "Number of active pause rules"
+    help_text = "Number of active rules that pause all or some jobs of a task"
     yield _format_family("zhero_pauses", "gauge", help_text, [("", {}, len(status.pauses))])
     slots = [
         ("", {"node": names[entry.member.incarnation], "state": state}, count)
@@ -86,7 +88,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
 
     yield gauge_by_member(
         "zhero_jobs_degraded",
-        "Under-replicated jobs by member",
+        "Number of under-replicated jobs on each member",
         {entry.member.incarnation: entry.degraded for entry in active},
     )
     yield gauge_by_member(
@@ -139,10 +141,9 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
 
 
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
-    """Return a copy of a member's statistics, with zero counters added for the tasks that have no data yet.
-
-    Otherwise a time series would first appear with the value 1, and Prometheus would miss its first increase.
-    """
+    """Return a copy of a member's statistics, with counters of 0 added for the tasks that have no data yet."""
+    # Prometheus computes an increase from two samples. If a counter first appeared with the value 1, the step from 0 to
+    # 1 would be missed.
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
     durations = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
     return replace(stats, tasks=counts | stats.tasks, durations=durations | stats.durations)
@@ -188,7 +189,9 @@ def _job_families(members: list[MemberStats], names: Mapping[Incarnation, str]) 
         for entry in members
         if entry.loop_lag_ms is not None
     ]
-    yield _format_family("zhero_loop_lag_seconds", "gauge", "Largest recent delay of the event loop", lags)
+    yield _format_family(
+        "zhero_loop_lag_seconds", "gauge", "Longest recent delay of each member's event loop, in seconds", lags
+    )
 
 
 def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels, float]]:

@@ -30,7 +30,7 @@ Screen = Callable[[Hub, Query], Awaitable[dict[str, Any]]]
 
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the cluster status, and the counters from which the page computes rates."""
+    """Return the data for the overview page: the cluster status and the job counters."""
     status, stats = await asyncio.gather(hub.status(), _fetch_stats(hub, GetStats(task="")))
     return _response(
         cluster=_cluster_name(hub),
@@ -225,7 +225,10 @@ def _run_count(stats: Stats, member: str, task: str) -> int:
 
 
 def _describe_task(task: Task | None) -> dict[str, Any]:
-    """Describe a task's parameters and options. `params` is None if this process does not have the task."""
+    """Return a task's description, parameters and options as a dict for the dashboard.
+
+    `task` is None if this process does not have the task. The dict's "params" entry is then None.
+    """
     if task is None:
         return {"description": "", "params": None, "options": {}}
     definition, spec = internals(task).definition, internals(task).spec
@@ -271,10 +274,8 @@ def _describe_cron(plan: PlanView) -> str | None:
 
 
 def _response(**fields: Any) -> dict[str, Any]:
-    """Build a JSON response from the fields, and add the server's current time.
-
-    The page compares timestamps with the server's time, because the browser's clock may be wrong.
-    """
+    """Return the data of a JSON response: the given fields, and the server's current time under the key "now"."""
+    # The page compares timestamps with the server's time, because the browser's clock may be wrong.
     return {"now": datetime.now(UTC).isoformat(), **fields}
 
 

@@ -1,7 +1,9 @@
 """The HTTP server of `zhero run --web` and `zhero ui`.
 
-The standard library parses requests, in one thread per connection, so no client can block the node's event loop. The
-loop only accepts connections and answers complete requests. Connections, request size and request time are bounded.
+Each connection has its own thread, which reads and parses the requests. A slow client therefore cannot block the node's
+event loop. The event loop only accepts connections and handles requests that have been read completely.
+
+The server limits the number of connections, the size of a request, and the time that a client may take to send it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Request routing for the health probes, the metrics, the page and its API.
+"""The dashboard's HTTP router, which serves the health probes, the metrics, the web page and the JSON API.
 
-The dashboard does no background work. Each request costs at most a few queries to the cluster.
+The dashboard does no background work. Each request causes at most a few queries to the cluster.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The Content-Security-Policy of the page, which allows only this package's own scripts and resources.
+"""The Content-Security-Policy header of the dashboard, which allows only scripts and resources from the dashboard.
 
-Text from a job that is shown on the page therefore cannot run as a script.
+This policy prevents the browser from running a script that is hidden in a job's arguments or error text.
 """
 LOGIN_FILES = ("/login.js", "/style.css", "/logo.svg")
 """The files that the login page loads. They are served without a token."""
@@ -45,10 +45,12 @@ Source = Hub | Callable[[], Hub] | None
 
 
 class Dashboard:
-    """The dashboard's HTTP application, independent of any server. See `zhero.web.app` for the other arguments.
+    """The dashboard's HTTP application, which does not depend on a particular web server.
+
+    `zhero.web.app` documents all arguments except `password`.
 
     Args:
-        password: A password to require instead of `allow` or a token.
+        password: A password for HTTP basic authentication. If given, it replaces `allow` and the token check.
     """
 
     def __init__(
@@ -73,13 +75,13 @@ class Dashboard:
         self.derives_token = allow is None and self._token is None
 
     def link(self, url: str) -> str:
-        """Return a link that logs the user in to the dashboard.
+        """Return the dashboard's `url` with a login token appended, or unchanged if the dashboard uses no tokens.
 
-        Printed links often end up in logs. The link therefore contains a temporary token that is valid only for this
-        process.
+        The token is temporary: it is valid only until this process exits.
         """
         if not self._guard.uses_token:
             return url
+        # Printed links often end up in logs, so the link must not contain the permanent token.
         self._link_tokens = self._link_tokens or [secrets.token_hex(24)]
         return f"{url}#token={self._link_tokens[0]}"
 
@@ -135,10 +137,9 @@ class Dashboard:
     # --- probes ---------------------------------------------------------------------------------------------------
 
     def _live(self) -> Response:
-        """Reply to the liveness probe.
-
-        The probe contacts no other node. Otherwise one slow node could cause all the others to be restarted.
-        """
+        """Reply to the liveness probe: fail only if the local node has stopped because of an error."""
+        # Contact no other node. Otherwise one slow node could make the probes of all other nodes fail, and the
+        # orchestrator would restart them.
         try:
             hub = self._hub()
         except ZheroError:  # The node has not started yet, or was stopped on purpose.
@@ -199,10 +200,8 @@ def _status_of(error: ZheroError) -> int:
 
 @cache
 def _files() -> dict[str, Response]:
-    """Load the dashboard's static files into memory, once.
-
-    Requests are served only from this dict, so a malicious path cannot reach any other file.
-    """
+    """Return the HTTP response for each of the dashboard's static files, by URL path. The result is cached."""
+    # Static files are served only from this dict, so a malicious path in a request cannot reach any other file.
     files = {
         f"/{file.relative_to(STATIC).as_posix()}": Response(
             200,

@@ -1,7 +1,7 @@
 """Tokens for the dashboard and for `/metrics`.
 
-The default dashboard token is a keyed hash of the cluster's secret. Every process that has the secret computes the same
-token, also after a restart, and the secret cannot be recovered from it.
+The default dashboard token is a keyed hash of the cluster's secret. All processes that have the secret therefore
+compute the same token, even after a restart. The secret cannot be recovered from the token.
 """
 
 from __future__ import annotations
@@ -33,14 +33,17 @@ def configured_token(given: str | None, argument: str, variable: str) -> str | N
     token = (os.environ.get(variable) or None) if given is None else given
     if token is not None and (len(token) < TOKEN_MIN_LENGTH or not _TOKEN.fullmatch(token)):
         raise ConfigError(
-            f"{variable if given is None else argument} must be at least {TOKEN_MIN_LENGTH} characters of "
-            "A-Z a-z 0-9 . _ ~ + / = -; create one with `openssl rand -hex 24`"
+            f"{variable if given is None else argument} must be at least {TOKEN_MIN_LENGTH} characters long, and may "
+            "contain only A-Z a-z 0-9 . _ ~ + / = -; create a token with `openssl rand -hex 24`"
         )
     return token
 
 
 def cluster_tokens(hub: Hub) -> list[str]:
-    """Derive one dashboard token from each secret of the cluster. The token of the current secret comes first."""
+    """Return the default dashboard tokens, which are derived from the cluster's secrets.
+
+    A cluster can have several secrets while its secret is being rotated. The token of the current secret comes first.
+    """
     if not isinstance(hub, Node | Client):
         return []
     cluster = hub.settings.as_cluster()

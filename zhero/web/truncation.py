@@ -1,4 +1,4 @@
-"""Truncation of job data for the dashboard, which is needed because one argument can be a megabyte of text."""
+"""Shortening of large job arguments, results and errors for display in the dashboard."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any, cast
 from ..views.models import to_json_value
 
 ROW_MAX_LENGTH = 120
-"""The maximum length of each string in a list of jobs."""
+"""The maximum number of characters of each string that the dashboard shows in a row of a job list."""
 DETAIL_MAX_LENGTH = 20_000
-"""The maximum length of each string on the page of one job."""
+"""The maximum number of characters of each string that the dashboard shows on a job's detail page."""
 ITEMS_MAX_COUNT = 200
 """The maximum number of items to show from a list or dict."""
 
@@ -17,7 +17,8 @@ ITEMS_MAX_COUNT = 200
 def truncate(value: object, length: int) -> Any:
     """Convert a value to JSON types, and shorten long strings, lists and dicts.
 
-    A shortened value gets a note about its size.
+    A string is cut after `length` characters, and a note with its full length is appended. A list or dict is cut after
+    `ITEMS_MAX_COUNT` items, and a note with the number of omitted items is appended.
     """
     return _truncate(to_json_value(value), length)
 
