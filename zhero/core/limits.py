@@ -12,7 +12,7 @@ MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
 """How long a node waits by default for its known peers to respond before it starts to work alone."""
 SUCCESSOR_WAIT_MS = 20_000
-"""How long the last member waits by default, during its shutdown, for a new member that can take over its jobs."""
+"""The default time for which the last member delays its shutdown, so that a new member can join and take its jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,30 +20,30 @@ class Limits:
     """The resource limits and durability settings of one engine.
 
     Attributes:
-        jobs_max: The maximum number of unfinished jobs. New jobs are refused with `QueueFull` if they would exceed this
-            limit, or if more than `FULL_PERCENT` of the limit is used. Retries and jobs of periodic tasks are never
-            refused.
-        jobs_max_bytes: The maximum total size of the arguments of live jobs, enforced like `jobs_max`.
+        jobs_max: The maximum number of unfinished jobs. An enqueue call raises `QueueFull` if it would exceed this
+            limit, or if more than `FULL_PERCENT` of the limit is used. Retries and periodic tasks are exempt.
+        jobs_max_bytes: The maximum total size of the arguments of unfinished jobs. It is enforced like `jobs_max`.
         payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
-        results_max_count: How many results each shard stores. The oldest is evicted.
-        dead_max_count: How many dead letters each shard stores. The oldest is evicted, with an event.
-        ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest is evicted.
+        results_max_count: How many results each shard stores. The oldest result is evicted first.
+        dead_max_count: How many dead letters each shard stores. The oldest is evicted first, and an event reports it.
+        ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest id is evicted first.
         id_ttl_ms: How long a custom id is remembered after its job has finished.
         waiters_max_count: How many callers may wait for results. Further callers are refused.
-        answer_max_bytes: The maximum size of the part of a listing that one frame carries.
-        backups: How many other members replicate each shard, if that many exist.
+        answer_max_bytes: The maximum size of one part of a job listing. A longer listing is sent in several parts.
+        backups: How many other members store a replica of each shard, if the cluster has enough members.
         accept_timeout_ms: How long an enqueue call waits for replication.
         solo_after_ms: How long a node waits for unresponsive peers before it works alone.
-        at_once_count: A shard with more jobs and results than this is transferred in chunks, so that no loop iteration
-            takes long.
-        chunk_bytes: The approximate size of such a chunk: a few hundred jobs, or a few ms of work.
-        journal_wait_ms: How long the node waits for a journal write. After that, the node relies only on replicas until
-            the journal has caught up. With 0 the node waits indefinitely, and refuses new jobs while the disk is full.
-        successor_wait_ms: How long the last member to leave waits for a new member, if jobs would otherwise be lost.
-            This covers a web server that reloads, which stops its old workers and starts new workers at the same time.
-        majority: In a network partition, only the larger side accepts and starts jobs.
-        quorum: How many members must be in contact in majority mode; 0 means more than half of the known members.
+        at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
+            is transferred in chunks.
+        chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.
+        journal_wait_ms: How long the node waits for a journal write. After this time, only replicas protect new jobs
+            until the journal has caught up. If 0, the node waits indefinitely, and refuses new jobs while the disk is
+            full.
+        successor_wait_ms: How long the last member delays its shutdown, so that a new member can join and take its
+            jobs. The delay applies only if the jobs would otherwise be lost.
+        majority: Whether only the larger side of a network partition may accept and start jobs.
+        quorum: How many members must be reachable if `majority` is set. 0 means more than half of the members.
     """
 
     jobs_max: int = 2_000_000
@@ -62,6 +62,7 @@ class Limits:
     at_once_count: int = 500
     chunk_bytes: int = 16 * 1024
     journal_wait_ms: int = 0
+    # The wait covers a web server reload, which stops the old processes and starts new ones at the same time.
     successor_wait_ms: int = SUCCESSOR_WAIT_MS
     majority: bool = False
     quorum: int = 0
@@ -71,25 +72,26 @@ class Limits:
 class Profile:
     """The timing of failure detection. `PROFILES` has one profile for each kind of network.
 
-    The rules follow SWIM (Das et al. 2002) and Lifeguard (arXiv 1707.00788), with values close to those of memberlist.
-    Heartbeats from every member to every other member replace SWIM's random probes.
-
     Attributes:
         heartbeat_ms: The interval between heartbeats.
         silence_ms: A member that sends nothing for this long is pinged, directly and through other members.
-        ping_ms: A member that does not answer a ping within this time is suspected.
-        suspicion_ms: A suspect is declared dead after this time, multiplied by log10 of the member count.
-        suspicion_max: An additional factor that applies while no other member has confirmed the suspicion.
+        ping_ms: A member that does not answer a ping within this time is suspected to be dead.
+        suspicion_ms: The base time after which a suspected member is declared dead. With more than ten members, the
+            time is multiplied by log10 of the member count.
+        suspicion_max: The factor by which that time grows if no second member confirms the suspicion.
         lag_ms: A member whose event loop is blocked for longer than this is reported as lagging, and gets no new jobs.
         pause_ms: If this node's own event loop stalls for this long, the node asks its peers whether it is still a
             member.
-        retry_ms: The approximate interval between attempts to contact dead members and seeds.
-        sync_ms: How long two member lists may differ before the members exchange them.
+        retry_ms: The approximate interval between attempts to contact dead members and seed addresses.
+        sync_ms: How long the member lists of two nodes may differ before the nodes exchange their lists.
         resend_ms: A reliable message is retransmitted if it is not acknowledged within this time.
         answer_ms: How long a cluster-wide query waits for answers.
-        refused_ms: How long the node waits for another member to confirm a refused connection.
+        refused_ms: After a member has refused a connection, how long this node waits for a second node to confirm the
+            refusal.
     """
 
+    # The rules follow SWIM (Das et al. 2002) and Lifeguard (arXiv 1707.00788), with values close to those of
+    # hashicorp/memberlist. Heartbeats from every member to every other member replace SWIM's random probes.
     heartbeat_ms: int = 500
     silence_ms: int = 2_000
     ping_ms: int = 500
@@ -120,7 +122,7 @@ FULL_PERCENT = 95
 A full primary refuses new jobs, and a full backup is replaced by another member.
 """
 SPARE_CAPACITY_PERCENT = 75
-"""The highest usage of job storage, in percent, at which a member can still be chosen to replace a full backup."""
+"""A member can replace a full backup only if the member uses at most this percentage of its own job storage."""
 STUCK_AFTER_MS = 60_000
 """How long a node's event loop must be blocked before the node stops sending heartbeats.
 
@@ -170,7 +172,10 @@ CHECKPOINT_MAX_BYTES = 16 * 1024
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report."""
 PAUSES_MAX_COUNT = 1_000
-"""The maximum number of rules that pause jobs in a cluster. A rule still counts for a day after it was lifted."""
+"""The maximum number of pause rules in a cluster. A pause rule keeps jobs of a task from starting.
+
+After the jobs are resumed, the rule counts towards this limit for one more day.
+"""
 PAUSE_PARAMS_MAX_BYTES = 1_000
 """The maximum encoded size of the argument values that select which jobs to pause."""
 TASKS_MAX_COUNT = 10_000
@@ -180,11 +185,11 @@ NUMBER_MAX = 2**48 - 1
 NAME_MAX_LENGTH = 200
 """The maximum length of the name of a task, a node or a cluster."""
 KEY_MAX_LENGTH = 200
-"""The maximum length at which a custom job id is stored as text. A longer id still works, but is not displayed."""
+"""The maximum length of a custom job id that is stored as text for display. Longer ids work, but are not displayed."""
 STEPS_MAX_COUNT = 10_000
 """The maximum number of steps in a workflow.
 
-This is also the maximum length of a list if a step runs one job for each item.
+A step can run one job for each item of a list. This limit also applies to the length of that list.
 """
 CARRIED_MAX_BYTES = 4 * 1024
 """The maximum total size of the name-value headers, such as a trace context, that are stored with a job."""

@@ -89,21 +89,22 @@ class MessageRouter:
         }
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
-        """Handle a message that concerns membership or failover, and make the engine run all components afterwards.
+        """Call `handler` for a message about membership or failover.
 
-        Because all components run, the handler does not need to know which components the message affects.
+        Also set the flag that makes every engine component check for pending work.
         """
+        # Because all components run, the handler does not need to know which components the message affects.
         self._pending_work.cluster = True
         handler(sender, message, now_ms)
 
     def handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
-        self._outbox.emit(PeerMisbehaved(sender, f"sent an unexpected {type(message).__name__}"))
+        self._outbox.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
 
     def handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message from a process that is not a member."""
         if isinstance(message, ClientRequest):
             if isinstance(message.call, Leave):
-                self._outbox.emit(PeerMisbehaved(sender, "sent Leave, which clients are not allowed to send"))
+                self._outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
             else:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)

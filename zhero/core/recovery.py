@@ -1,18 +1,24 @@
 """Recovery from the journal after a restart.
 
-The node rebuilds each shard from its last compaction and the entries after it. The jobs that the old process was
-running count as interrupted.
+The node rebuilds each shard and each replica from the journal. Jobs that the old process was running count as
+interrupted.
 
-At first, the node does not change its own restored shards (they are *frozen*), because another member might have taken
-them over. The node waits until its former peers are back, `solo_after` has passed, or a member is about to take a shard
-over. The node then asks the members about its shards (`failover/rejoin.py`). It resumes a shard that no member has
-taken over, and otherwise hands its state to the new primary. A node that was alone resumes immediately.
+Another member might have taken over the node's shards while the node was down. The restored shards are therefore
+*frozen*: the node does not change them yet. Recovery continues in three steps:
 
-A recovered replica is dropped if its primary is alive or comes back, because that primary creates a new replica.
-Otherwise the backups take over from their replicas, as after any death.
+1. The node waits for its former peers, for at most `solo_after`. The wait ends early if a member is about to take over
+   one of the shards.
+2. The node asks the members whether they have taken over its shards (see `failover/rejoin.py`).
+3. If a shard has a new primary, the node sends its restored state to that primary. Otherwise the node serves the shard
+   again.
 
-If the journal is damaged, the node starts with a new node id and treats all recovered data as replicas with a last
-index of 0. Any replica on another member is then preferred.
+A node that had no peers serves its shards immediately.
+
+A restored replica is dropped if its primary is alive, because that primary will send a new snapshot. If the primary
+does not come back, the shard's backups start a normal failover.
+
+If the journal is damaged, the node starts with a new node id. It treats all restored data as replicas with log index 0.
+A failover prefers the replica with the highest index, so an undamaged replica on another member wins.
 """
 
 from __future__ import annotations
@@ -169,10 +175,11 @@ class Recovery:
     def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
         """Decide what to do with a replica that was restored from the journal.
 
-        If its primary is alive, drop the replica. If the wait for the primary has timed out, start a takeover.
+        If the replica's primary is alive, drop the replica. Otherwise, if `has_timed_out` is true, start a failover of
+        the shard.
 
         Returns:
-            Whether the replica has been dealt with.
+            False if the node must keep waiting for the primary to come back, and True otherwise.
         """
         replica = self._replicas.get(shard_id)
         if replica is None:
@@ -190,10 +197,9 @@ class Recovery:
         return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.awaits_previous_owner
 
     def handle_shard_moved(self, log: ShardLog) -> None:
-        """Update the table of moved shards after this node has handed off a shard that it restored from its journal.
+        """Record the new location of the shards that were merged into the restored shard `log`.
 
-        Other shards might have been merged into that shard earlier. The table now maps these shards to the new primary
-        too.
+        Call this after `log` has been handed off to another primary.
         """
         into = self._assignments.moves.destinations.get(log.id)
         if into is not None and log.primary != self._member_list.local.incarnation:
@@ -212,11 +218,9 @@ def _imported_sources(segment: StoredSegment) -> list[ShardId]:
 
 
 def _count_frozen_entries(segment: StoredSegment) -> int:
-    """Count the log entries that this node wrote during earlier restarts without ever serving the shard again.
-
-    Each restart appends one entry. If the process stops again before it resumes the shard, that entry is never
-    replicated. Such entries must not count when the log is compared with a replica.
-    """
+    """Count the `PrimaryRejoined` log entries in `segment` that earlier restarts wrote but never replicated."""
+    # Each restart appends one entry. If the process stops again before it serves the shard, that entry is never
+    # replicated. Such entries must not count when the log is compared with a replica.
     return sum(
         isinstance(entry, PrimaryRejoined) and entry.primary > segment.shard_id.primary for entry in segment.entries
     )

@@ -1,14 +1,16 @@
 """The result store: what a shard remembers about finished jobs.
 
-It holds four kinds of data:
+The store holds four kinds of data:
 
-- The *outcome* of a job, for its `result_ttl`, so that a caller can ask for the result later.
-- A *keyed id* (an id that the caller chose), for `id_ttl`, so that enqueueing the same id again creates no new job.
-- A *tombstone* for a job with a short `result_ttl`, which records only that the job has finished.
-- The ids of jobs that were *imported* from another primary, which may return and offer the same jobs again.
+- The *outcome* of a job is kept for the job's `result_ttl`. A caller can request the result during that time.
+- A *custom id* is a job id that the caller chose. It is kept for `id_ttl`. Enqueueing the same id during that time
+  creates no new job.
+- A *tombstone* records only that a job has finished. It is created for jobs with a short `result_ttl`.
+- The ids of jobs that were merged into this shard from another shard. These ids prevent a second merge of the same
+  jobs.
 
-Expiry is not a log entry: each replica expires this data by its own clock. The store holds at most `results_max_count`
-outcomes and `ids_max_count` ids, and evicts the oldest first.
+Each replica removes expired data on its own, without a log entry. The store holds at most `results_max_count` outcomes
+and `ids_max_count` ids, and evicts the oldest first.
 """
 
 from __future__ import annotations
@@ -27,28 +29,26 @@ from ..schema.timestamps import earliest
 from ..schema.values import Outcome
 
 STALE_MAX_COUNT = 1000
-"""The number of outdated job ids that the expiry queues tolerate.
+"""The threshold for cleaning up the queues that track when job results expire.
 
-The outdated ids are removed when their count exceeds this number plus the number of stored outcomes.
+When a result is deleted early, its job id stays in the queue. These leftover ids are removed when their count exceeds
+this threshold plus the number of stored results.
 """
 
+# This must exceed the longest event loop stall that the cluster tolerates.
 TOMBSTONE_MIN_MS = 60_000
-"""Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter.
-
-The value is longer than the longest stall of an event loop that the cluster tolerates.
-"""
+"""Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter."""
 
 
 class _ResultGroup:
-    """A group of jobs that finished in the same millisecond with the same status. Their return values can differ.
-
-    Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
+    """A group of jobs that finished in the same millisecond with the same status.
 
     Attributes:
-        evicted_count: The number of jobs at the start of `jobs` that have been evicted.
-        results: The encoded return value of each remaining job, or None if all jobs share the one in `outcome`.
+        evicted_count: How many jobs at the start of `jobs` have been evicted from the result store.
+        results: The encoded return value of each job that is still stored. None if every job returned `outcome.result`.
     """
 
+    # Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
     __slots__ = ("evicted_count", "expires_at_ms", "jobs", "outcome", "results", "ttl_ms")
 
     def __init__(self, expires_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int) -> None:
@@ -100,7 +100,7 @@ class ResultStore:
         return None if group is None else group.outcome_of(job)
 
     def child_outcomes(self, job: JobId) -> dict[Incarnation, Outcome] | None:
-        """Return the outcome on each member if `job` is a finished broadcast, and None otherwise."""
+        """Return the per-member outcomes of a finished broadcast job, or None if `job` is not such a job."""
         return self._child_outcomes.get(job)
 
     def add(
@@ -114,8 +114,7 @@ class ResultStore:
     def add_all(self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int) -> None:
         """Store the outcomes of several jobs that all finished at `at_ms` with the same status.
 
-        `jobs` must not contain duplicates. The store keeps that list without copying it. Each job needs one dict entry,
-        or two entries if the jobs have different return values.
+        `jobs` must not contain duplicates. The store keeps a reference to the `jobs` list and does not copy it.
         """
         group = _ResultGroup(at_ms + ttl_ms, jobs, outcomes[0], ttl_ms)
         if len(outcomes) > 1 and not all(map(is_, outcomes, repeat(outcomes[0]))):
@@ -127,6 +126,7 @@ class ResultStore:
                     self.add_all([job], [outcome], at_ms, ttl_ms)
                 return
             group.outcome, group.results = Outcome(outcomes[0].status), results
+        # Each job needs one dict entry here, and a second entry in `group.results` if the return values differ.
         groups = self._groups
         for job in jobs:
             groups[job] = group
@@ -152,10 +152,7 @@ class ResultStore:
             self._by_unique_key[window.key] = job
 
     def find_duplicate(self, key: bytes, now_ms: int) -> JobId | None:
-        """Return the finished job that has the deduplication `key`, if its duplicates must still be rejected.
-
-        Otherwise return None.
-        """
+        """Return the finished job whose deduplication `key` still blocks new jobs at `now_ms`, or None."""
         job = self._by_unique_key.get(key)
         return job if job is not None and now_ms < self._unique_windows[job].until_ms else None
 
@@ -227,13 +224,13 @@ class ResultStore:
                 insort(self._keyed_id_queue, (expires_at_ms, job))
 
     def mark_imported(self, jobs: list[JobId]) -> None:
-        """Remember that `jobs` were imported from another primary.
+        """Remember that `jobs` were merged into this shard from another primary's shard.
 
-        That primary might be alive but unreachable. If it comes back, it offers the same jobs again. The jobs might
-        have finished here by then, and their results might have expired. Only the remembered ids then show that the
-        jobs are not new. Do not pass custom ids, because a custom id may belong to a new job by then. When the table is
-        full, its older half is dropped.
+        Do not pass jobs with custom ids, because a caller can reuse a custom id for a new job.
         """
+        # The other primary might be alive but unreachable. If it comes back, it offers the same jobs again. By then,
+        # the jobs might have finished here and their results might have expired. Only these ids then show that the jobs
+        # are not new.
         batch_number, expires_at_ms = self._import_batches[-1] if self._import_batches else (0, 1)
         if expires_at_ms:
             batch_number += 1
@@ -242,15 +239,16 @@ class ResultStore:
             for job in jobs:
                 self._imported.pop(job, None)
         self._imported.update(dict.fromkeys(jobs, batch_number))
+        # When the table is full, drop its older half.
         if len(self._imported) > self._imported_max_count:
             self._imported = dict(islice(self._imported.items(), len(self._imported) // 2, None))
 
     def was_imported(self, job: JobId) -> bool:
-        """Return whether `job` was imported from another primary, whether or not the job has finished since."""
+        """Return whether `job` was merged into this shard from another shard, even if the job has finished since."""
         return job in self._imported
 
     def imported_none(self, jobs: Collection[JobId]) -> bool:
-        """Return whether none of `jobs` was imported from another primary."""
+        """Return True if no job in `jobs` was merged into this shard from another shard."""
         return self._imported.keys().isdisjoint(jobs)
 
     def _expire_imports(self, now_ms: int) -> None:
@@ -266,10 +264,8 @@ class ResultStore:
             }
 
     def revive(self, job: JobId) -> None:
-        """Forget that `job` has finished, because the job will run again.
-
-        The job's id stays in the expiry queues, where it is ignored from now on.
-        """
+        """Forget that `job` has finished, because the job will run again."""
+        # The job's id stays in the expiry queues, which ignore it from now on.
         self._keyed_ids.pop(job, None)
         self._tombstones.pop(job, None)
         self.drop(job)
@@ -300,10 +296,11 @@ class ResultStore:
                 del self._expiry_queues[ttl_ms]
 
     def add_tombstone(self, job: JobId, at_ms: int) -> None:
-        """Add a tombstone, which records only that `job` has finished and is kept longer than the job's outcome.
+        """Add a tombstone: a record that `job` has finished, which is kept after the job's result has expired.
 
-        The tombstone prevents the job from running again if a request is repeated or a former primary comes back.
+        If the same job is submitted again, the tombstone prevents a second run.
         """
+        # A job is submitted again when a request is repeated, or when a former primary comes back.
         expires_at_ms = self._tombstones[job] = at_ms + TOMBSTONE_MIN_MS
         self._tombstone_queue.append((expires_at_ms, job))
         while len(self._tombstone_queue) > self._limits.ids_max_count:
@@ -340,7 +337,7 @@ class ResultStore:
             self._expire_imports(now_ms)
 
     def _evict(self, count: int) -> None:
-        """Remove up to `count` stored outcomes to make space. All come from the oldest group of finished jobs."""
+        """Evict up to `count` of the oldest job outcomes, to make space in the store."""
         queues = self._expiry_queues
         ttl_ms = (
             min(queues, key=lambda ttl_key: queues[ttl_key][0].expires_at_ms - ttl_key)

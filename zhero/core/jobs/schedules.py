@@ -1,13 +1,13 @@
 """The replicated state of periodic tasks: the schedule of each task, and the jobs that the schedules have created.
 
-An *occurrence* is one scheduled run. When a schedule is due, a `ScheduleAdvanced` entry creates the job of the next
-occurrence. The next due time is then set as follows:
+When a schedule is due, the log entry `ScheduleAdvanced` creates a job for one run of the task. The code calls such a
+run an *occurrence*. The due time of the next run depends on the kind of task:
 
-- With scope "any", the schedule waits until the job finishes. The next occurrence is due one period later (fixed
-  delay), or at the next multiple of the period (fixed rate).
-- With scope "all", the `ScheduleAdvanced` entry contains the next due time.
-- For a cron schedule, the elected leader computes the next time and appends `ScheduleSet`. Replicas never evaluate cron
-  expressions.
+- A task with an interval waits until its job has finished. With a fixed delay, the next run is due one interval later.
+  With a fixed rate, the next run is due at the next multiple of the interval.
+- A broadcast task, which runs on every node, does not wait for its job. `ScheduleAdvanced` contains the next due time.
+- For a cron task, the elected leader computes the next due time and stores it with the log entry `ScheduleSet`.
+  Replicas never evaluate cron expressions.
 
 The table holds one schedule for each periodic task that has ever existed.
 """
@@ -34,10 +34,9 @@ class ScheduleTable:
         self.has_imports = False  # schedules were imported since the owner last compared them with the task definitions
 
     def put(self, entry: ScheduleSet, version: Version) -> None:
-        """Create, change or restart a schedule. An occurrence that is running is not affected.
+        """Create, change or restart the schedule of a periodic task. A job that is already running is not affected.
 
-        Only values that differ get the new version. An owner that merely restarts, or that creates a schedule because
-        it does not know the existing one yet, therefore overrides nothing in a later merge.
+        `version` is recorded for each setting of the schedule that `entry` changes.
         """
         new = ScheduleState(
             entry.task,
@@ -52,6 +51,9 @@ class ScheduleTable:
         if old is not None:
             if entry.number < old.number and not (old.is_cron or entry.cron):
                 raise Bug(f"the log entry {entry} would move the schedule {old} back to an earlier run")
+            # Unchanged values keep their old version. A leader can set a schedule again after a restart, or before it
+            # has received the existing schedule. Such an entry must not win over real changes when two shards are
+            # merged.
             is_redefined = (old.frequency_ms, old.fixed_rate, old.cron) != (new.frequency_ms, new.fixed_rate, new.cron)
             new.running = old.running
             new.definition_version = version if is_redefined else old.definition_version
@@ -60,7 +62,7 @@ class ScheduleTable:
         self.by_task[entry.task] = new
 
     def stop(self, entry: ScheduleStopped, version: Version) -> None:
-        """Mark a schedule as stopped. It stays in the table so that its occurrence numbers are never reused."""
+        """Mark a schedule as stopped. The schedule stays in the table, so that its run numbers are never reused."""
         schedule = self.by_task[entry.task]
         schedule.stopped, schedule.stopped_version = True, version
 
@@ -68,7 +70,7 @@ class ScheduleTable:
         """Record that a schedule has created the job for its next run."""
         schedule = self.by_task.get(entry.header.task)
         if schedule is None or not schedule.is_waiting or entry.number <= schedule.number:
-            raise Bug(f"{entry} is not valid for schedule {schedule}")
+            raise Bug(f"the log entry {entry} cannot start a new run of the schedule {schedule}")
         schedule.number, schedule.is_new = entry.number, False
         if entry.due_at_ms:
             schedule.due_at_ms = entry.due_at_ms
@@ -93,7 +95,10 @@ class ScheduleTable:
             schedule.due_at_ms = max(schedule.due_at_ms, deadline_after(at_ms, period))
 
     def merge(self, schedules: list[ScheduleState], occurrences: list[tuple[JobId, str, int]]) -> None:
-        """Import schedules from another shard, together with the unfinished jobs that these schedules have created."""
+        """Copy schedules from another shard into this table.
+
+        `occurrences` lists the unfinished jobs that these schedules have created, as (job id, task name, run number).
+        """
         for schedule in schedules:
             self.by_task[schedule.task] = replace(schedule)
             self.has_imports = True
@@ -104,7 +109,7 @@ class ScheduleTable:
                 schedule.number = max(schedule.number, number)
 
     def remove_job(self, job: JobId) -> None:
-        """If a schedule created `job`, stop tracking the job, because the job is moving to another primary."""
+        """Stop tracking a periodic task's job that is moving to another primary. Other jobs are ignored."""
         task, _ = self.occurrences.pop(job, ("", 0))
         if task and self.by_task[task].running == job:
             self.by_task[task].running = NO_JOB
@@ -121,11 +126,12 @@ class ScheduleTable:
                 raise Bug(f"the schedule {schedule} is waiting for a job that has finished or does not exist")
         for task, number in self.occurrences.values():
             if self._is_future(self.by_task[task], number):
-                raise Bug(f"a job exists for run {number} of task {task}, but the schedule is at an earlier run")
+                raise Bug(f"a job exists for run {number} of task {task}, but its schedule has not reached that run")
 
     def _is_future(self, schedule: ScheduleState, number: int) -> bool:
-        """Return whether run number `number` comes after the last run that `schedule` has created.
+        """Return whether `number` is higher than the number of the last run that `schedule` has created.
 
-        For a run of a cron task, always return False, because a wrong clock can create such a run too early.
+        The result is always False for a run of a cron task.
         """
+        # The number of a cron run is its scheduled time. A node with a wrong clock can create a run for a future time.
         return number > schedule.number and not scheduled_at_ms(number)

@@ -1,8 +1,10 @@
 """The shard: a set of jobs that changes only by applying log entries in order.
 
-A job changes only in `Shard.apply`, and only by a transition that `transitions.py` lists. Every node that applies the
-same entries therefore has the same shard. A race can make an entry obsolete, so the primary calls `Shard.allows` before
-it appends such an entry. Applying an entry without a valid transition raises `Bug`.
+All nodes that apply the same log entries have identical copies of the shard. `transitions.py` lists the state changes
+that an entry may cause. `Shard.apply` raises `Bug` for any other state change.
+
+A job's state can change while a message about the job is in transit. Before the primary appends an entry for such a
+message, it calls `Shard.allows` to check that the entry is still valid.
 
 This module defines the effect of each entry. `store.py` stores the jobs, and `queue.py` orders them.
 """
@@ -139,7 +141,7 @@ class Shard(JobQueue):
     def _require_transition(self, job: JobId, entry: Entry) -> JobState:
         next_state = self._next_state(job, type(entry))
         if next_state is None:
-            raise self._bug(f"the log contains {entry}, which is obsolete for job {job:032x}")
+            raise self._bug(f"the log contains {entry}, which is not valid in the current state of job {job:032x}")
         return next_state
 
     # --- job life cycle -----------------------------------------------------------------------------------------------
@@ -194,11 +196,12 @@ class Shard(JobQueue):
             self._enqueue_ready(header, jobs)
 
     def _insert_records(self, entry: Put) -> None:
-        """Insert each job of `entry` as a separate `JobRecord`, instead of storing the job as compact bytes.
+        """Insert the jobs of `entry` into the shard, and create a `JobRecord` for each job.
 
-        This is for jobs whose header (task and options) is unique to one enqueue call. The compact form would add that
-        header to the shard's table of headers, which never shrinks.
+        Use this method if the jobs have options that no other enqueue call shares.
         """
+        # Other jobs are stored as bytes that refer to the shard's table of headers. That table never shrinks, so a
+        # header that is used only once must not be added to it.
         due_at_ms = entry.due_at_ms
         state = JobState.DELAYED if due_at_ms else JobState.READY
         for job, params in entry.jobs:
@@ -258,8 +261,8 @@ class Shard(JobQueue):
     def _assign_record(self, job: JobId, packed: bytes | None, entry: Assigned) -> None:
         """Assign a job to a worker, and store the assignment in the job's `JobRecord`.
 
-        If the job has no record yet, `packed` contains the job encoded as bytes, and the record is created from it.
-        Otherwise `packed` is None.
+        Args:
+            packed: The job encoded as bytes, from which a new record is created. None if the job already has a record.
         """
         if packed is None:
             self._require_transition(job, entry)
@@ -387,9 +390,9 @@ class Shard(JobQueue):
         self._prune_if_needed()
 
     def _complete_step(self, record: JobRecord, entry: RetryAt, started_at_ms: int) -> None:
-        """Report that a workflow step has succeeded, but keep its job in the shard.
+        """Report that a workflow step has succeeded.
 
-        Later steps need the job's result.
+        The step's job stays in the shard, because later steps need its result.
         """
         if self._limiter is not None:
             self._limiter.release(record.job)
@@ -563,10 +566,12 @@ class Shard(JobQueue):
     def _retarget_after_restart(self, old: Incarnation) -> None:
         """Update the shard after its primary has restarted.
 
-        The shard's epoch increases, so that fencing tokens increase too. Broadcasts can have unassigned jobs that are
-        reserved for the primary's `old` incarnation. These jobs are now reserved for the new process.
+        The shard's epoch increases. Unassigned jobs that were reserved for the `old` process are now reserved for the
+        new process.
         """
+        # Fencing tokens are derived from the epoch, and must increase after a restart.
         self.epoch += 1
+        # The reserved jobs belong to broadcasts.
         for record in (*self.records.values(), *self.dead.values()):
             if record.target == old and record.worker is None:
                 record.target = self.primary
@@ -605,8 +610,7 @@ class Shard(JobQueue):
     def remove_jobs(self, jobs: Iterable[JobId]) -> None:
         """Remove jobs that now belong to another primary.
 
-        Normally a log entry causes this call. A direct call is allowed only on a replica that this node is taking over
-        and will then drop.
+        Call this method only while applying a log entry, or on a replica that will be discarded after a takeover.
         """
         for job in jobs:
             if job in self.dead:

@@ -38,14 +38,14 @@ def export_jobs(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYT
 
 
 def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
-    """Yield the jobs of a replica in chunks, in dispatch order, followed by its dead letters.
+    """Remove all jobs from the replica `shard`, and yield them in chunks of about `size_bytes`.
 
-    Each job is removed from the replica as it is exported, so that no single loop iteration has to free a million jobs.
-    The replica cannot be used afterwards.
+    The ready jobs come first and the dead letters last. The replica cannot be used afterwards.
     """
     builder = ChunkBuilder(shard, size_bytes)
     for job in _iter_waiting(shard):
         _add_job(shard, builder, job)
+        # Free the jobs one by one, so that no single loop iteration has to free a million jobs.
         shard.remove_jobs((job,))
         if builder.is_full:
             yield builder.take()
@@ -53,9 +53,9 @@ def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
 
 
 def _iter_waiting(shard: Shard) -> Iterator[JobId]:
-    """Yield the waiting jobs of `shard` in dispatch order.
+    """Yield the ids of all unfinished jobs and dead letters of `shard`, starting with the ready jobs.
 
-    The caller must remove each job from the shard before it requests the next job.
+    The caller must remove each job from the shard before it requests the next id.
     """
     while shard.ready:
         yield from list(islice(shard.ready, LOOKUP_BATCH_COUNT))
@@ -67,7 +67,7 @@ def _iter_waiting(shard: Shard) -> Iterator[JobId]:
 def export_results(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
     """Yield the stored results of `jobs` in chunks of about `size_bytes`.
 
-    The result store may change between two chunks.
+    It is safe to change the shard's results during the iteration.
     """
     builder = ChunkBuilder(shard, size_bytes)
     yield from _add_results(shard, builder, jobs)
@@ -75,9 +75,10 @@ def export_results(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_
 
 
 def export_schedules(shard: Shard) -> Chunk:
-    """Return a chunk with the shard's schedules, their unfinished runs, and the rate limiter states.
+    """Return a chunk with the shard's periodic task schedules and rate limiter states.
 
-    Send this chunk after the chunks that contain jobs.
+    The chunk also lists the ids of the unfinished jobs that the schedules have created. Send this chunk after the
+    chunks that contain those jobs.
     """
     schedules = [replace(schedule) for schedule in shard.schedules.values()]
     limiter_states = [
@@ -101,7 +102,7 @@ def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Ite
 def _add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
     """Add an unfinished job or a dead letter to `builder`.
 
-    A job that a broadcast created for one member is skipped, because it is added together with the broadcast job.
+    The per-member jobs of a broadcast are skipped, because they are added together with their parent job.
     """
     if (packed := shard.ready.get(job)) is not None:
         builder.add_queued("ready", job, packed, shard.keyed)
@@ -161,7 +162,10 @@ class ChunkBuilder:
         self.size += len(packed) + 55
 
     def add_recorded(self, job: JobId) -> None:
-        """Add the `JobRecord` of `job` to the chunk. For a broadcast, also add its unfinished job on each member."""
+        """Add the `JobRecord` of `job` to the chunk.
+
+        If `job` is a broadcast job, also add the records of its unfinished per-member jobs.
+        """
         shard, chunk = self._shard, self.chunk
         chunk.origins += shard.lineage.export((job,))
         children = shard.broadcasts.get(job)
@@ -180,7 +184,7 @@ class ChunkBuilder:
             )
 
     def add_records_from(self, other: Chunk) -> None:
-        """Copy the job records, with their broadcast state and custom ids, from `other` into the current chunk."""
+        """Copy the job records of the chunk `other`, and the data that belongs to them, into the current chunk."""
         self.chunk.records += other.records
         self.chunk.broadcasts += other.broadcasts
         self.chunk.keyed += other.keyed

@@ -1,8 +1,10 @@
 """An index that lists the jobs of each workflow and tracks which of these jobs have changed recently.
 
-A workflow consists only of jobs: a root job for the whole workflow, and one job for each step. The header of a step
-lists its dependencies and inputs (`StepSpec`). This index is derived from those jobs, so every replica has it and a
-failover loses nothing. `dispatch/flows.py` uses it to advance the workflows.
+A workflow is stored as one root job, plus one job for each step. Each step's job lists the step's dependencies and
+inputs (`StepSpec`).
+
+The index contains no data of its own. Every replica builds the index from the jobs, so the index survives a failover.
+`dispatch/flows.py` uses the index to find the steps that can start.
 """
 
 from __future__ import annotations
@@ -51,10 +53,10 @@ class StepIndex:
             self.completed.pop(record.job, None)
 
     def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
-        """Return the names of the tasks that a workflow job is waiting for, for display.
+        """Return the names of the tasks that a workflow job is waiting for. Job listings show these names.
 
-        For a step, these are the tasks of its unfinished dependencies. For the job that represents the whole workflow,
-        these are the tasks of the active steps.
+        A step waits for its unfinished dependencies. The root job of a workflow waits for the steps that are in
+        progress.
         """
         step = record.header.step
         if step is None or not record.is_waiting_step:

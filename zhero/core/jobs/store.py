@@ -1,17 +1,17 @@
 """Storage for the jobs of a shard.
 
-Each live (unfinished) job is stored in one of three forms. The store uses the cheapest form that can hold the job's
-state:
+Each unfinished job is stored in one of three forms:
 
-- *Packed*: a job that was never assigned is one `bytes` value, which the garbage collector does not track. It consists
-  of a prefix (header number, enqueue time, due time) and the arguments.
-- *In an in-flight batch*: most jobs are assigned once and then finish. They stay packed, and the jobs that were
-  assigned together share one `InFlightBatch`.
-- *As a record*: every other job has a mutable `JobRecord`. Reading `JobStore.records` converts all in-flight batches to
-  records.
+- A job that was never assigned to a worker is *packed* into one `bytes` value, which the garbage collector does not
+  track. The value contains an index into the table of job headers, the enqueue time, the due time and the arguments.
+- A job that is assigned for the first time stays packed. Jobs that were assigned together share one `InFlightBatch`,
+  which names their worker.
+- Every other job has a mutable `JobRecord`, which is the most expensive form.
 
-A finished job leaves only a dead letter or data in the `ResultStore`. The store also counts jobs by state and by
-worker, and their total size. `Limits` bounds each container, and `JobStore.check` lists the invariants.
+When a job finishes, its outcome goes to the `ResultStore`. A failed job can also become a dead letter.
+
+The store counts the jobs by state and by worker, and tracks their total size. `Limits` bounds each container, and
+`JobStore.check` lists the invariants.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ from .unique import UniqueJobs
 
 LIMITER_STATES_MAX_COUNT = 10_000
 STALE_KEYS_MAX_COUNT = 1000
-"""Number of outdated keys that the index of schedules created at runtime may hold, plus one for each job record."""
+"""The threshold for removing finished jobs from the index that maps schedule keys to jobs.
+
+The index is cleaned up when its size exceeds this number plus twice the number of job records.
+"""
 TIMESTAMP_MASK = (1 << 48) - 1
 """The bit mask for a six-byte timestamp. Queued jobs are stored as bytes that contain such timestamps."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
@@ -107,10 +110,10 @@ class JobStore:
 
     @property
     def records(self) -> dict[JobId, JobRecord]:
-        """The `JobRecord` objects of the unfinished jobs, by job id. Queued jobs that are stored as bytes have none.
+        """The `JobRecord` objects of the unfinished jobs, by job id.
 
-        Assigned jobs can share an `InFlightBatch` instead of having records. Reading this property first creates a
-        record for each such job.
+        Queued jobs that are stored as bytes are not included. Reading this property has a side effect: it creates a
+        record for each assigned job that has no record yet.
         """
         if self.in_flight_batches:
             self._records.update(self._records_from_batches())
@@ -119,7 +122,10 @@ class JobStore:
         return self._records
 
     def find_schedule_job(self, key: str) -> JobId | None:
-        """Return the newest job of the schedule that was created at runtime under `key`, or None if it has finished."""
+        """Return the unfinished job that represents a schedule created at runtime, or None.
+
+        `key` is the name that the user gave to the schedule.
+        """
         job = self._schedule_jobs.get(key)
         return job if job is not None and job in self._records else None
 
@@ -129,13 +135,16 @@ class JobStore:
             self._schedule_jobs = {key: job for key, job in self._schedule_jobs.items() if job in self._records}
 
     def peek_records(self) -> dict[JobId, JobRecord]:
-        """Return the same mapping as `records`, but as a copy and without the side effect of storing new records."""
+        """Return a new dict of the job records by job id, without changing the store.
+
+        Assigned jobs that have no stored record are included with a temporary record.
+        """
         return self._records | self._records_from_batches()
 
     def record(self, job: JobId) -> JobRecord | None:
         """Return the `JobRecord` of `job`, or None if the job has no record.
 
-        If the job is in an `InFlightBatch`, all such batches are first converted to records.
+        An assigned job gets its record on demand. In that case, this call creates the records of all assigned jobs.
         """
         return (self.records if job in self.in_flight_batches else self._records).get(job)
 
@@ -144,7 +153,10 @@ class JobStore:
         return (self.records if job in self.in_flight_batches else self._records)[job]
 
     def peek_record(self, job: JobId) -> JobRecord | None:
-        """Return a read-only `JobRecord` of `job`, or None. Unlike `record`, this never changes how jobs are stored."""
+        """Return the `JobRecord` of `job`, or None, without changing the store.
+
+        The caller must not modify the record, which can be a temporary object.
+        """
         return (
             self._record_from_batch(job, self.in_flight_batches[job])
             if job in self.in_flight_batches
@@ -185,7 +197,7 @@ class JobStore:
         return job in self.ready or job in self.in_flight_batches or job in self.delayed or job in self._records
 
     def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
-        """Return the ids in `jobs` that this shard knows as unfinished jobs, dead letters or finished jobs."""
+        """Return the ids in `jobs` that this shard has stored as unfinished jobs, dead letters or finished jobs."""
         if len(jobs) > 1 and self._contains_none(jobs) and self.results.contains_none(jobs):
             return []
         return [job for job in jobs if job in self or job in self.results]
@@ -199,9 +211,9 @@ class JobStore:
         return set[JobId]().union(*[table.keys() & jobs.keys() for table in tables if table])
 
     def knows_none(self, jobs: Collection[JobId]) -> bool:
-        """Return whether all of `jobs` are completely unknown to this shard.
+        """Return True if this shard has no information about any job in `jobs`.
 
-        This is a fast test for the common case.
+        This is faster than checking the jobs one by one.
         """
         return self._contains_none(jobs) and self.results.contains_none(jobs) and self.results.imported_none(jobs)
 
@@ -247,7 +259,10 @@ class JobStore:
         return found
 
     def oldest_wait_ms(self, now_ms: int) -> int:
-        """Return how long the oldest ready job has been waiting, or 0. Jobs that have a `JobRecord` are ignored."""
+        """Return how long the oldest ready job has been waiting, or 0 if no job is ready.
+
+        Only jobs that are stored as bytes are considered. Jobs that have a `JobRecord`, such as retries, are ignored.
+        """
         packed = next(iter(self.ready.values()), None)
         if packed is None:
             return 0
@@ -267,20 +282,21 @@ class JobStore:
     def sort_keys(
         self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
     ) -> tuple[int, list[SortKey]]:
-        """Return how many of `jobs` belong in a job listing, and the sort keys (`JobInfo.sort_key`) of these jobs.
+        """Select the jobs to show in a job listing, and return their number and their sort keys.
 
-        A broadcast job is skipped, because the listing shows its job on each member instead. Skipping a waiting job
-        that sorts after `last` takes about 0.2 microseconds, so this method can scan a million jobs.
+        The parent job of a broadcast is not selected, because the listing shows the per-member jobs instead.
 
         Args:
-            task: The only task to include, or None for all tasks.
-            last: The last sort key that the caller needs. Later jobs are counted, but their keys can be omitted.
+            task: The name of the task whose jobs to select, or None for all tasks.
+            last: The highest sort key that the caller needs. Jobs with higher keys are counted, but their keys may be
+                missing from the result.
         """
         ready, delayed = self.ready, self.delayed
         prefixes = None if task is None else self.headers.prefixes_of(task)
         until = _LATEST if last is None or last[0] < 0 else last[0].to_bytes(6)
         keys: list[SortKey] = []
         count = 0
+        # Skipping a waiting job that sorts after `last` takes about 0.2 microseconds, so this can scan a million jobs.
         for job in jobs:
             packed = ready.get(job) or delayed.get(job)
             if packed is not None:
@@ -320,20 +336,20 @@ class JobStore:
 
     @property
     def has_ready(self) -> bool:
-        """Whether any job is ready, even if it is not in a ready queue yet."""
+        """Whether the shard has any job in the READY state, including jobs that cannot be dispatched yet."""
         return bool(self.ready or self._state_counts[JobState.READY])
 
     def is_gone(self, job: JobId) -> bool:
-        """Return whether this shard is known to have had `job` in the past, but no longer has it.
+        """Return whether `job` was in this shard earlier and has since been removed.
 
-        A job that has become a dead letter is still in the shard.
+        A dead letter counts as still being in the shard.
         """
         return job not in self and (job in self.results or self.results.was_imported(job))
 
     def occurrence_of(self, record: JobRecord) -> int:
-        """Return the run number of a periodic task's job, or 0 if no schedule created the job.
+        """Return which run of a periodic task the job is (its run number), or 0 if no schedule created the job.
 
-        A job that is part of a broadcast has the run number of the broadcast.
+        The per-member jobs of a broadcast have the same run number as their parent job.
         """
         return self.occurrences.get(record.parent or record.job, ("", 0))[1]
 
@@ -414,9 +430,9 @@ class JobStore:
         return len(finished.union(steps.completed))
 
     def _lookup(self, job: JobId) -> tuple[Header, bytes] | None:
-        """Return the header and arguments of a live job, or None.
+        """Return the header and the encoded arguments of an unfinished job, or None if the job is not found.
 
-        A delayed job is found only if it has a `JobRecord`.
+        This method does not search the delayed jobs that are stored as bytes.
         """
         packed = self.ready.get(job) or self.in_flight_jobs.get(job)
         if packed is not None:
@@ -489,7 +505,7 @@ class JobStore:
         return worker
 
     def store_limiter_states(self, limiter_states: Iterable[RateLimiterState]) -> None:
-        """Store rate limiter states so that the next primary keeps the same rate."""
+        """Store the states of rate limiters in the shard, so that the rate limits still hold after a failover."""
         for name, value, until_ms in limiter_states:
             self.limiter_states[name, value] = max(until_ms, self.limiter_states.pop((name, value), 0))
             if len(self.limiter_states) > LIMITER_STATES_MAX_COUNT:
@@ -516,10 +532,10 @@ class JobStore:
                 del self.assigned_counts[worker]
 
     def _finish_batch(self, batch: FinishedBatch, size: int) -> None:
-        """Record that a batch of assigned jobs has finished. This is the bulk form of `_finish`.
+        """Record that a batch of assigned jobs has finished, and store their outcomes.
 
-        The caller must already have removed the jobs from the store's dicts. The batch must not contain jobs that
-        belong to a broadcast or to a schedule. `size` is the total payload size of the jobs.
+        The caller must already have removed the jobs from the store. The batch must not contain jobs of broadcast tasks
+        or periodic tasks. `size` is the total size of the jobs' payloads, in bytes.
         """
         jobs, header, at_ms = batch.jobs, batch.header, batch.at_ms
         if header is None:
@@ -559,7 +575,7 @@ class JobStore:
     def _finish(self, record: JobRecord, outcome: Outcome, at_ms: int) -> FinishedJob:
         """Remove a finished job, store its outcome, and notify the engine.
 
-        If a schedule created the job, also advance that schedule.
+        If a periodic task's schedule was waiting for the job, also set the due time of the task's next run.
         """
         job = record.job
         number, is_completed_step = self.occurrence_of(record), record.is_completed_step
@@ -607,9 +623,10 @@ class JobStore:
         return record
 
     def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
-        """Release the deduplication key of a finished unique job.
+        """Release the deduplication key of a finished job.
 
-        If the job succeeded, new duplicates are still rejected until the period of the deduplication rule ends.
+        If the job succeeded, its duplicates are still rejected for the period that the deduplication rule specifies
+        (`per_ms`).
         """
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
@@ -643,7 +660,7 @@ class JobStore:
         self._check_containers(records)
         self._check_records(records)
         if len(self.present_jobs(self.lineage.origins)) < len(self.lineage.origins):
-            raise self._bug("the shard keeps the origin of a job that it no longer has")
+            raise self._bug("`lineage.origins` contains a job that is no longer in the shard")
         for parent, children in self.broadcasts.items():
             if any(child not in records or records[child].parent != parent for child in children.pending):
                 raise self._bug(f"broadcast {parent:032x} is waiting for a job that is not in the shard")
@@ -655,7 +672,7 @@ class JobStore:
         if len(records) != len(self._records) + len(
             self.in_flight_batches
         ) or not self.in_flight_batches.keys().isdisjoint(self.occurrences):
-            raise self._bug("a job in `in_flight_batches` has a `JobRecord` or a schedule, which is not allowed")
+            raise self._bug("a job in `in_flight_batches` must not have a `JobRecord` or belong to a periodic task")
         are_disjoint = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
         if not are_disjoint or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
             raise self._bug("a job is stored in more than one of `ready`, `delayed`, `records` and `dead`")
@@ -672,17 +689,19 @@ class JobStore:
             state_counts[state] += 1
             size += record.size
             if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (worker is not None):
-                raise self._bug(f"only assigned and running jobs have a worker, but this job differs: {record}")
+                raise self._bug(f"a job must have a worker if and only if it is assigned or running: {record}")
             if (state is JobState.BROADCAST) != (record.job in self.broadcasts):
-                raise self._bug(f"the job's state and its presence in `broadcasts` are inconsistent: {record}")
+                raise self._bug(f"a job must be in `broadcasts` if and only if its state is BROADCAST: {record}")
             if record.parent and (
                 record.parent not in self.broadcasts or record.job not in self.broadcasts[record.parent].pending
             ):
-                raise self._bug(f"an unfinished job is missing from the pending jobs of its broadcast: {record}")
+                raise self._bug(f"an unfinished child job is not listed as pending in its parent broadcast: {record}")
             if worker is not None:
                 assigned_counts[worker] = assigned_counts.get(worker, 0) + 1
         if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
-            raise self._bug("the index of unique jobs and the job records have different numbers of unique jobs")
+            raise self._bug(
+                "the size of the deduplication index differs from the number of jobs with a deduplication key"
+            )
         if state_counts != self._state_counts:
             raise self._bug(f"the job counts by state are {self._state_counts}, but should be {state_counts}")
         if assigned_counts != self.assigned_counts:

@@ -1,8 +1,9 @@
-"""Ready jobs that must wait before they start, because their log entries are not committed yet.
+"""Ready jobs that cannot start yet, because their log entries are not committed.
 
-The jobs of one entry form a group. There is one queue of groups for each requested number of replicas. Each queue is in
-log order, so only its first group needs to be checked. Cancelled jobs are not removed: when a group is committed, the
-shard checks that each job is still ready.
+The jobs of one log entry form a group. Groups that require the same number of replicas share a queue, in log order.
+
+A cancelled job stays in its group. When the group's entry is committed, the shard skips the jobs that are no longer
+ready.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ class UncommittedJobs:
         return True
 
     def replica_counts(self) -> list[int]:
-        """Return the different replica counts that the waiting jobs need before they can start, such as 1 and 2."""
+        """Return the distinct numbers of replicas that the waiting jobs require.
+
+        For example, the result is `[1, 2]` if some jobs require one replica and the others require two.
+        """
         return list(self.queues)
 
     def work(self, replica_count: int) -> set[WorkKey]:
@@ -88,6 +92,7 @@ class UncommittedJobs:
         committed: list[UncommittedGroup] = []
         for replica_count in [*self.queues]:
             queue, index = self.queues[replica_count], commit_index(replica_count)
+            # The queue is in log order, so stop at the first group that is not committed.
             while queue and queue[0].index <= index:
                 committed.append(queue.popleft())
             if not queue:

@@ -32,9 +32,11 @@ class UniqueJobs:
             insort(self._jobs.setdefault(unique.key, []), (record.enqueued_at_ms, record.job), key=itemgetter(0))
 
     def remove(self, record: JobRecord) -> JobId | None:
-        """Remove a job that has finished or left the shard.
+        """Remove a job from the deduplication index, because the job has finished or left the shard.
 
-        Return the next job with the same deduplication key if that job is ready. Otherwise return None.
+        Returns:
+            The oldest remaining job with the same deduplication key, or None if there is no such job or it is not
+            ready.
         """
         unique = record.header.unique
         if unique is None:

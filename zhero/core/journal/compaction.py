@@ -1,12 +1,14 @@
 """Journal compaction, which replaces log entries with chunks that hold the current state of the changed jobs.
 
-Chunks are append-only. The newest chunk that mentions a job is authoritative, so a changed job is simply written again,
-and a finished job is listed as removed. Queued jobs, which make up most of a backlog, are written in bulk.
+A chunk is never modified. When a job changes, its new state is written to a new chunk. When a job finishes, a new chunk
+lists the job as removed. On recovery, the newest chunk that mentions a job wins.
 
-Old chunks accumulate outdated state. When there is more outdated data than live data, a *rewrite* begins: each
-compaction also writes a share of all live jobs, and at the end the older chunks are deleted. The share is proportional
-to the activity since the last compaction, so no compaction takes long, and the journal holds at most about three times
-the live data. If the process stops during a rewrite, only the progress of the rewrite is lost.
+Old chunks therefore accumulate outdated data. When the journal has more outdated data than current data, a *rewrite*
+begins. During a rewrite, each compaction also copies some unchanged jobs to new chunks. Once all jobs have been copied,
+the old chunks are deleted.
+
+The rewrite is gradual, so that no single compaction takes long. The journal stays below about three times the size of
+the current data. If the process stops during a rewrite, no job is lost, and the rewrite starts again.
 """
 
 from __future__ import annotations
@@ -51,15 +53,15 @@ from ..schema.values import JobState
 CHUNK_BYTES = 1024 * 1024
 """The approximate size of one chunk of job state in the journal."""
 SLACK_BYTES = 8 * 1024 * 1024
-"""The amount of outdated data that is always tolerated in the journal. Less than this never causes a rewrite."""
+"""The amount of outdated data that the journal may always contain without being rewritten."""
 REWRITE_FACTOR = 2
-"""Controls how fast the journal is rewritten to remove outdated data.
+"""The speed at which the journal is rewritten to remove outdated data.
 
-During a rewrite, each compaction also copies some unchanged jobs. The amount copied is this factor times the larger of
-two sizes: the compaction's normal output, and the log entries that the compaction replaces.
+During a rewrite, each compaction also copies unchanged jobs. It copies about this many bytes of unchanged jobs for each
+byte of recent changes.
 """
 BATCH_COUNT = 100
-"""How many queued jobs a compaction looks up at once. These jobs go into one chunk, whatever their size."""
+"""The number of queued jobs that a journal compaction processes in one batch. A batch is never split across chunks."""
 QUEUED_BYTES = PREFIX_BYTES + 20
 """The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
@@ -142,11 +144,9 @@ class Compaction:
         self._track_new([job for job, _ in chunk.delayed], is_delayed=True)
 
     def _track_new(self, jobs: list[JobId], *, is_delayed: bool) -> None:
-        """Record newly enqueued jobs, so that the next compaction writes them to the journal.
-
-        A job that is already marked as changed keeps that mark and is not recorded as new, because an earlier chunk of
-        the journal might contain the same id.
-        """
+        """Record newly enqueued jobs, so that the next compaction writes them to the journal."""
+        # A job that is already marked as changed must not be recorded as new, because an earlier chunk of the journal
+        # might contain the same id.
         if self._changed and not self._changed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._changed]
         (self._delayed if is_delayed else self._ready).extend(jobs)
@@ -163,10 +163,10 @@ class Compaction:
         self.bytes += sum([25 + len(packed) for _, packed in (*chunk.ready, *chunk.delayed)])
 
     def prune(self, shard: Shard) -> None:
-        """Stop tracking the short-lived jobs that the next compaction does not need to write.
+        """Stop tracking the jobs that were enqueued after the last compaction and are already gone from `shard`.
 
-        Such a job was enqueued after the last compaction, has finished, and no longer has a stored result. No chunk of
-        the journal contains the job.
+        A job is gone when it has finished and its result is no longer stored. The journal needs no record of such a
+        job.
         """
         enqueued = {*self._ready, *self._delayed}
         gone = {job for job in enqueued if job not in shard and job not in shard.results}
@@ -186,6 +186,7 @@ class Compaction:
         """
         changed, results = self._changed, Chunk()
         builder = _JournalChunkBuilder(shard)
+        # Queued jobs make up most of a backlog, so write them in bulk.
         for queue, jobs in ((shard.ready, self._ready), (shard.delayed, self._delayed)):
             unchanged = [*filterfalse(changed.__contains__, jobs)] if changed else jobs
             for first in range(0, len(unchanged), BATCH_COUNT):
@@ -229,6 +230,7 @@ class Compaction:
             self._rewrite_from, self._size_before = self.next_chunk, self._size
         if self._to_rewrite:
             builder.start_chunk()  # A separate chunk, because the rewrite may repeat jobs of this compaction.
+            # The size of the recent changes is that of their chunks or of their log entries, whichever is larger.
             max_size = builder.size + REWRITE_FACTOR * max(builder.size, self.bytes)
             while self._to_rewrite and builder.size <= max_size:
                 # Take the newest jobs first: most of the older ones finish before the rewrite reaches them.
@@ -299,11 +301,9 @@ class _JournalChunkBuilder:
             self._chunk.keyed.append(job)
 
     def add_broadcast(self, job: JobId) -> None:
-        """Add a broadcast job to the chunk, together with its unfinished job on each member.
-
-        These jobs must be in the same chunk, because they can only be restored together.
-        """
+        """Add a broadcast job and its unfinished per-member jobs to one chunk."""
         shard, broadcast = self._shard, self._shard.broadcasts[job]
+        # These jobs must be in the same chunk, because they can only be restored together.
         records = [_copy_for_storage(shard.records[job_id]) for job_id in (job, *broadcast.pending)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
         self._chunk.records += records

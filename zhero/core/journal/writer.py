@@ -1,20 +1,15 @@
-"""The writer that sends the entries of all local shards and replicas to the journal.
+"""The writer that sends the log entries of all local shards and replicas to the journal.
 
-Each shard and each replica has one segment in the journal (see `schema/journal.py`). After the engine has handled a
-message, call or timer, the writer emits all new log entries as one `Persist` effect with a sequence number, the
-*ticket*. When the runtime confirms the ticket, the writer records how much of each shard's log is in the journal. An
-entry is committed only once the journal has it, and a backup acknowledges only journaled entries.
+Each shard and each replica has its own *segment* of the journal (see `schema/journal.py`). After each engine step, the
+writer asks the runtime to write all new log entries. Each write has a sequence number, called a *ticket*. When the
+runtime confirms a ticket, the entries of that write can be committed or acknowledged.
 
-Every change adds an entry, so the writer periodically compacts a segment: it replaces the entries with the state of the
-jobs that changed (`compaction.py`). Snapshot chunks are compacted as soon as they arrive.
+To keep a segment small, the writer periodically replaces its entries with the current state of the changed jobs (see
+`compaction.py`).
 
-A journal that the user did not configure may fall behind (`Limits.journal_wait_ms`), because its disk is full or slow.
-The journal is then *late*: the node neither waits for the journal nor writes to it, and only tracks which jobs change.
-When the outstanding writes are done and the disk has space, a compaction of every segment brings the journal up to
-date.
-
-Per segment, the writer tracks at most twice `COMPACT_AFTER_COUNT` jobs (or the jobs of one message or call) and
-`COMPACT_AFTER_BYTES` of entries. While the journal is late, the bound is twice the number of live jobs and results.
+If the disk is full or slow, the journal can fall behind. The node then stops waiting for the journal, and only tracks
+which jobs change. When the disk recovers, the writer stores the state of these jobs. This applies only to the default
+journal. If the user has configured a journal, the node always waits for it (see `Limits.journal_wait_ms`).
 """
 
 from __future__ import annotations
@@ -48,20 +43,21 @@ from ..schema.members import ShardId
 from ..schema.values import Pause
 from .compaction import Compaction
 
+# A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
-"""The number of changed jobs that triggers a compaction of the journal.
-
-Such a compaction takes about 20 ms. Most of the jobs have finished by then.
-"""
+"""The number of changed jobs that triggers a compaction of the journal."""
 COMPACT_AFTER_BYTES = 8 * 1024 * 1024
-"""The total size of log entries that triggers a compaction of the journal.
+"""The total size of new log entries that triggers a compaction of the journal.
 
-For a large shard, the threshold is a quarter of the size of the jobs' arguments instead.
+If a quarter of the total size of the shard's job arguments is larger, that size is used as the threshold.
 """
 NEXT_TICKET = 0
 """A placeholder that stands for the next journal write, whose sequence number (ticket) is not known yet."""
 IMPORTED_MAX_COUNT = 1_000
-"""How many ids of imported shards the journal remembers for each shard. The oldest ids are dropped first."""
+"""For each shard, the journal lists the other shards that were merged into it. This is the list's maximum length.
+
+The oldest shard ids are dropped first.
+"""
 
 
 @dataclass(slots=True)
@@ -76,12 +72,12 @@ class _Segment:
 
 
 class JournalWriter:
-    """The component that writes the changes of shards and replicas to the journal, and tracks which writes are done.
+    """Writes the changes of shards and replicas to the journal, and tracks which writes have completed.
 
     Args:
-        sources_of: Returns the shards that are known to have been merged into a shard.
-        wait_ms: How long to wait for a write before the node continues without waiting for the journal; 0 means
-            indefinitely.
+        sources_of: A function that takes a shard id, and returns the ids of the shards that were merged into that
+            shard.
+        wait_ms: How long the node waits for a journal write before it continues anyway. 0 means no time limit.
         is_enabled: Whether the node has a journal.
     """
 
@@ -103,6 +99,9 @@ class JournalWriter:
         self._sources_of = sources_of
         self.is_enabled = is_enabled
         self.has_failed = False  # A write has failed, and nothing is written any more.
+        # Per segment, the writer tracks `COMPACT_AFTER_BYTES` of entries and at most twice `COMPACT_AFTER_COUNT` jobs
+        # (or the jobs of one message or call). While the journal is late, the bound is twice the number of live jobs
+        # and results.
         self._segments: dict[int, _Segment] = {}  # Keyed by the `id()` of the shard log or replica.
         self._next_segment = 1
         self._ticket = 0
@@ -127,9 +126,9 @@ class JournalWriter:
 
     @property
     def can_keep_ready_jobs(self) -> bool:
-        """Whether this node can shut down without running its ready jobs, because the journal keeps them for a restart.
+        """Whether this node can leave its ready jobs in the journal at shutdown, instead of running them first.
 
-        This requires a journal that is up to date and that the user has configured explicitly.
+        This is true if the user has configured the journal explicitly and the journal is up to date.
         """
         return self.is_current and not self._wait_ms
 
@@ -196,16 +195,14 @@ class JournalWriter:
     def _logs_with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         """Return the shards and replicas that have log entries which are not in the journal yet.
 
-        This method examines only the shards that the journal already stores. New shards appear only when the cluster
-        changes.
+        A new shard that has never been written to the journal is not included.
         """
+        # New shards appear only when the cluster changes, and `flush` then uses `_all_logs` instead.
         return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.unjournaled_entries]
 
     def _delete_segments(self, ops: list[JournalOp]) -> None:
-        """Delete from the journal the shards and replicas that this node no longer has.
-
-        Shards are compared by `id()`. This is safe, because the writer holds a reference to each journaled shard.
-        """
+        """Delete from the journal the shards and replicas that this node no longer has."""
+        # Comparing by `id()` is safe: each segment holds a reference to its log, so Python cannot reuse the id.
         logs = {id(log) for log, _ in self._all_logs()}
         for key in [key for key in self._segments if key not in logs]:
             ops.append(DeleteSegment(self._segments.pop(key).number))
@@ -256,9 +253,11 @@ class JournalWriter:
         return log.shard.last_index
 
     def _write_state(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int | None:
-        """Compact one shard: write the current state of its changed jobs to the journal, instead of its log entries.
+        """Write the current state of a shard's changed jobs to the journal, instead of the shard's log entries.
 
-        Return the last log index that this state covers, or None for a replica that is not in sync yet.
+        Returns:
+            The index of the last log entry that the written state includes. None if `log` is a replica that has not
+            received its whole snapshot yet.
         """
         _track_unwritten(segment, log)
         ops.append(self._compact(segment, log, now_ms))

@@ -47,19 +47,20 @@ INDIRECT_PING_COUNT = 3
 RELAYED_CHECKS_MAX_COUNT = 1_000
 """Maximum number of liveness checks that this node runs on behalf of other members. Further requests get no reply."""
 LAG_RECOVERY_FACTOR = 2
-"""After a member's event loop has recovered, the member still counts as stalled for `lag_ms` times this factor."""
+"""How long a member still counts as lagging after its event loop was last blocked, as a multiple of `lag_ms`."""
 PROBE_INTERVAL_MS = 1_000
 """Minimum time between two attempts to open a test TCP connection to the same member."""
 
 
 @dataclass(slots=True)
 class _PingCheck:
-    """A ping that awaits a reply. If the member shows no sign of life by `expires_at_ms`, it is suspected to be dead.
+    """A ping that awaits a reply. If the member sends nothing before `expires_at_ms`, it is suspected to be dead.
 
     Attributes:
         rival: Another process that claims the member's node id, or None. If the member does not answer, that process
             replaces the member immediately.
-        is_second_attempt: Whether the ping was repeated because other messages arrived during the first one.
+        is_second_attempt: Whether this is the second ping. A ping is repeated if the member sent other messages but no
+            reply.
     """
 
     ref: int
@@ -104,7 +105,7 @@ class _RelayedCheck:
 
 
 class FailureDetector:
-    """Checks whether members that have stopped sending are still alive, also on behalf of other members."""
+    """Checks whether silent members are still alive. Also runs such checks when other members request them."""
 
     def __init__(
         self, member_list: MemberList, swim: Swim, profile: Profile, outbox: Outbox, rng: Random, now_ms: int
@@ -183,10 +184,11 @@ class FailureDetector:
         self._outbox.emit(MembershipConfirmed())
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Ask the peers again whether this node is still a member, if that question is still unanswered.
+        """Ping the peers again, if this node is still waiting for a peer to confirm its membership.
 
-        Call this after the node has rejoined. Replies to the earlier question apply only to the node's old incarnation.
+        Call this after the node has rejoined the cluster with a new incarnation.
         """
+        # Replies to the earlier pings confirm only the old incarnation.
         if self._confirmation_ref:
             self._mark_unconfirmed(now_ms)
 
@@ -297,7 +299,7 @@ class FailureDetector:
     def _repeat_probe(self, incarnation: Incarnation, connect_check: _ConnectCheck, now_ms: int) -> None:
         """Try to connect to a member a second time, after the first attempt was refused.
 
-        The check ends instead if the member has sent a message in the meantime.
+        If the member has sent a message since the first attempt, cancel the check instead.
         """
         member = self._member_list.get(incarnation)
         if member is None or member.last_seen_at_ms > connect_check.started_at_ms:
@@ -492,13 +494,10 @@ class FailureDetector:
         return member.last_seen_at_ms + self._swim.silence_ms
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which `tick` must next be called, or None if there are no other members.
-
-        `tick` must run in every heartbeat interval, to detect members that have stopped sending and stalls of this
-        process.
-        """
+        """Return the time at which `tick` must next be called, or None if there are no other members."""
         if not self._member_list.others:
             return None
+        # Tick in every heartbeat interval, to detect both silent members and stalls of this process.
         earliest_ms = self._ticked_at_ms + self._profile.heartbeat_ms
         for check in self._ping_checks.values():
             earliest_ms = min(earliest_ms, check.expires_at_ms)

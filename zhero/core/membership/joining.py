@@ -1,20 +1,20 @@
 """Joining a cluster, and merging member lists that differ.
 
-A seed is the address of a node that may be a member. A new node sends `SyncMembers` as a join request to two seeds, and
-then to more, until a member admits it. The member replies with its member list and with the new node's *join number*,
-which gives the order of joining. That number is one more than the highest join number that the member knows.
+A *seed* is the address of a node that may be a member. A new node sends join requests (`SyncMembers`) to more and more
+seeds, until a member admits the node. The member replies with its member list. The reply also gives the new node a
+*join number*, which is one more than the highest join number in that list.
 
-If several nodes start together and find no member, the node that started first bootstraps the cluster, once every seed
-has replied or `SEED_WAIT_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it
-has no seeds.
+If several nodes start together and find no cluster, the node that started first creates the cluster. That node first
+waits for a reply from every seed, for at most `SEED_WAIT_MS`. A node that gets no reply starts a cluster alone after
+`solo_after_ms`. A node without seeds starts a cluster immediately.
 
 Three mechanisms make the member lists converge:
 
-- Each heartbeat carries a hash of the sender's list. Two members whose hashes differ for `sync_ms` exchange their
-  lists.
-- An incarnation that was declared dead but still sends messages is notified, so that it rejoins.
-- Seeds and dead members are contacted about every `retry_ms`. This heals a network partition after both sides have
-  declared each other dead.
+- Each heartbeat carries a hash of the sender's list. If the hashes of two members differ for `sync_ms`, the members
+  exchange their lists.
+- If a node was declared dead but still sends messages, the receiver notifies the node. The node then rejoins.
+- Each node contacts the seeds and the dead members about every `retry_ms`. This reunites the two sides of a network
+  partition after they have declared each other dead.
 """
 
 from __future__ import annotations
@@ -36,38 +36,36 @@ from .swim import Swim
 
 FIRST_RETRY_MS = 200
 """Delay before an unanswered join request is repeated. It doubles each time, up to four heartbeat intervals."""
+# Keep this small: every seed that admits the node sends an update to all members.
 INITIAL_SEED_COUNT = 2
-"""Number of seed addresses that a node contacts in its first attempt to join. The number doubles with each retry.
-
-The number is small because every member that admits a node broadcasts that news to all other members.
-"""
+"""The number of seed addresses that a node contacts in its first attempt to join. It doubles with each retry."""
 BOOTSTRAP_DELAY_MS = 400
-"""How long a starting node must search for an existing cluster before it may found a cluster with other starting nodes.
+"""The minimum time for which a starting node searches for an existing cluster.
+
+After this time, the node may create a new cluster together with other starting nodes.
 """
 SEED_WAIT_MS = 1_200
-"""How long a starting node waits for a reply from every seed address before it may found a new cluster."""
+"""The maximum time for which a starting node waits for all seed addresses to reply before it creates a new cluster."""
+# The wait is long, because replies are slow when many nodes start together.
 DEFER_TO_OLDER_MS = 2_500
-"""How long a starting node waits for an older starting node to create the cluster, before creating one itself.
+"""How long a starting node waits for an older starting node to create the cluster.
 
-The node that started first should create the cluster, but replies are slow when many nodes start together. The wait
-restarts with each join request from the older node.
+After this time, the younger node may create the cluster itself. Each join request from the older node restarts the
+wait.
 """
 SOLO_GRACE_MS = 250
-"""How much longer a starting node waits for replies to its join requests if its event loop was blocked.
+"""Extra time that a starting node waits for replies to its join requests before it starts a cluster alone.
 
-Without a reply, the node then starts a cluster alone.
-
-The loop counts as blocked if the `solo_after_ms` timer fires late by at least this much.
+The extra time applies only if the node's event loop was blocked for at least this long. Replies might then have arrived
+without being read.
 """
 DEAD_RETRY_MAX_COUNT = 8
 """Maximum number of dead members that a node tries to contact in one round of reconnection attempts."""
 SYNCS_PER_HEARTBEAT = 4
 """Maximum number of member list exchanges that a node starts per heartbeat interval."""
+# The interval grows with the cluster, because a larger cluster has longer lists and more exchanges.
 SYNC_MS_PER_MEMBER = 20
-"""This value times the number of members is the minimum interval between two exchanges of member lists.
-
-The interval grows with the cluster, because a larger cluster has longer lists and more exchanges.
-"""
+"""The minimum interval between two exchanges of member lists, in milliseconds per cluster member."""
 
 
 class Joining:
@@ -191,9 +189,9 @@ class Joining:
             self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
 
     def withdraw(self) -> None:
-        """Send a leave message to each seed address that has not answered this node's join request.
+        """Cancel this node's unanswered join requests by sending a leave message to their seed addresses.
 
-        The node at such an address might have admitted this node already.
+        A seed might have admitted this node even though its reply has not arrived.
         """
         known = {member.info.endpoint for member in self._member_list.others}
         for endpoint in self._contacted_seeds:
@@ -217,7 +215,7 @@ class Joining:
         The first entry of the message describes the sender.
         """
         if message.updates and not is_valid_member_update(message.updates[0]):
-            self._outbox.emit(PeerMisbehaved(sender, "sent invalid details about itself"))
+            self._outbox.emit(PeerMisbehaved(sender, "the peer's own entry in its member list is invalid"))
             return
         if (
             not message.updates
@@ -245,20 +243,21 @@ class Joining:
             self._outbox.send(sender, self._make_sync(wants_reply=False))
 
     def introduce_to(self, info: MemberInfo) -> None:
-        """Send this node's member list to a node that knows this node, but that this node does not know yet."""
+        """Send this node's member list to the node `info`, so that the two nodes exchange their lists.
+
+        Call this if the other node treats this node as a member, but is missing from this node's member list.
+        """
         if not self._swim.has_left:
             self._send_to_endpoint(info.endpoint, self._make_sync(wants_reply=True))
 
     def _handle_duplicate_identity(self, sender: Incarnation, message: SyncMembers) -> None:
         """Decide which process must stop when another process uses the same node id as this process.
 
-        `message` is the other process's member list. The rules are:
+        `message` contains the other process's member list. The rules are:
 
         - If the other process is still joining, it must stop.
-        - If both processes are members, the process that knows fewer members must stop.
-        - In a tie, the process that started later must stop.
-
-        If this process must stop, it replies with its own member list. The other process then rejects this process.
+        - If both processes are members, the process with the shorter member list must stop.
+        - If the lists are equally long, the process that started later must stop.
         """
         is_rival = sender.node == self._swim.local_incarnation.node and sender.boot != self._swim.local_incarnation.boot
         if not (is_rival and message.updates and self.is_member):
@@ -269,6 +268,7 @@ class Joining:
         if has_precedence or not sender_update.join_number:
             self._send_to_endpoint(sender_update.member.endpoint, IdentityInUse(self._member_list.local.info))
         elif message.wants_reply:
+            # This process must stop. The other process applies the same rules to this list, and rejects this process.
             self._send_to_endpoint(sender_update.member.endpoint, self._make_sync(wants_reply=False))
 
     def _admit_sender(self, sender_update: MemberUpdate, now_ms: int) -> Member | None:
@@ -317,9 +317,10 @@ class Joining:
         return member
 
     def compare_views(self, member: Member, now_ms: int) -> None:
-        """Exchange member lists with `member` if its list has differed from this node's list for `sync_ms`.
+        """Exchange member lists with `member` if the two nodes' lists have differed for at least `sync_ms`.
 
-        The lists are compared by the hash in the member's heartbeats.
+        To detect a difference, this node compares the hash of its own list with the hash in the member's last
+        heartbeat.
         """
         if member.view_hash == self._member_list.view_hash:
             if self._view_differs_since_ms:
@@ -337,7 +338,7 @@ class Joining:
     # --- members that were declared dead ------------------------------------------------------------------------------
 
     def notify_dead_sender(self, departed: DepartedMember, now_ms: int) -> None:
-        """Notify a node that it was declared dead, because the node is still sending messages.
+        """Reply to a message from a node that was declared dead, and notify that node of its state.
 
         Each node is notified at most once per heartbeat interval.
         """
@@ -352,7 +353,10 @@ class Joining:
             self._send_to_endpoint(departed.info.endpoint, MemberUpdates([departed.as_update]))
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Announce this node's new incarnation to all members. Until then, the members ignore this node's messages."""
+        """Announce this node's new incarnation to all members.
+
+        A member ignores this node's messages until it has received the announcement.
+        """
         for member in self._member_list.others:
             self._outbox.send(member.incarnation, SyncMembers([self._member_list.local.as_update], True))
         self._retry_at_ms = now_ms
@@ -369,7 +373,7 @@ class Joining:
             self._retry(now_ms)
 
     def process_pending(self) -> None:
-        """Delete the timestamps that this object keeps for nodes that are no longer in the member list."""
+        """Clean up the timestamps that are stored for nodes that have been removed from the member list."""
         if len(self._view_differs_since_ms) > len(self._member_list.others):
             for incarnation in [
                 incarnation for incarnation in self._view_differs_since_ms if incarnation not in self._member_list

@@ -1,17 +1,18 @@
-"""Reliable, ordered delivery between two incarnations, over a network that silently loses messages.
+"""Reliable, ordered delivery of messages between two members.
 
-libzmq can drop queued messages on a reconnect, at a high-water mark, before the peer exists, on close and when a
-connection breaks. Only an ack proves delivery.
+libzmq can silently drop messages, for example when a connection breaks or a queue is full. This module therefore adds
+acknowledgements (acks) and retransmission.
 
-A session connects two incarnations. It numbers reliable messages from 1, and the receiver accepts them only in that
-order. Every frame in the other direction carries a cumulative ack. If no ack arrives within `resend_ms`, the sender
-resends all messages in flight, with exponential backoff. Unreliable messages have no number and may be lost.
+Each pair of members has a *session*. The sender numbers its reliable messages from 1, and the receiver accepts them
+only in that order. Every frame in the other direction carries a cumulative ack. If no ack arrives within `resend_ms`,
+the sender resends all unacknowledged messages, with exponential backoff. Unreliable messages have no number and may be
+lost.
 
-A session ends when either incarnation ends. A reliable message therefore arrives unless one of the incarnations ends
-first, and it never arrives after that. Each frame names its receiver, so a new process on the same port ignores old
-frames.
+A session ends when one of its members leaves, dies or rejoins. Messages of an ended session are never delivered. Each
+frame names the incarnation of its receiver, so a new process on the same port ignores frames for the old process.
 
-At most `LINK_WINDOW_COUNT` messages and about `LINK_WINDOW_BYTES` are in flight per peer. The rest are queued here.
+At most `LINK_WINDOW_COUNT` messages and about `LINK_WINDOW_BYTES` are unacknowledged per peer. Further messages wait in
+a queue.
 """
 
 from __future__ import annotations
@@ -32,19 +33,19 @@ ACK_DELAY_MS = 20
 """Maximum time for which an acknowledgement is delayed so that it can be sent together with other messages."""
 ACK_COUNT = 64
 """Number of unacknowledged messages at which the receiver sends an ack at once."""
+# The sender does not resend at once, because the peer might have sent that frame before the message arrived.
 FAST_RESEND_DIVISOR = 10
-"""The number by which `resend_ms` is divided to resend a message sooner when the message was probably lost.
+"""The divisor that shortens the resend timeout (`resend_ms`) when a message was probably lost.
 
-A message was probably lost if the peer repeats its previous acknowledgement in a frame without reliable messages. The
-sender still waits briefly, because the peer might have sent that frame before the message arrived.
+A message counts as probably lost if the peer repeats its previous acknowledgement in a frame without reliable messages.
 """
 ROUND_TRIP_DECAY_PERCENT = 75
-"""The percentage of the estimated round-trip time that remains after each acknowledgement.
+"""The decay of the round-trip time estimate: each acknowledgement reduces the estimate to this percentage.
 
-If the newly measured round-trip time is higher than that, the measurement becomes the new estimate.
+The estimate never falls below the latest measured round-trip time.
 """
 ROUND_TRIP_MAX_FACTOR = 8
-"""When round trips are slow, the timeout for an acknowledgement grows up to this multiple of its minimum."""
+"""The maximum acknowledgement timeout on a slow connection, as a multiple of the normal timeout."""
 BULK_IN_FLIGHT_MAX_BYTES = 1024 * 1024
 """The number of unacknowledged bytes at which bulk transfers pause, so that they do not delay urgent messages."""
 RESEND_MAX_FACTOR = 8
@@ -58,11 +59,12 @@ class _Session:
 
     Attributes:
         acked: The highest sequence number that the peer has acknowledged.
-        in_flight: Sent messages that are not acknowledged yet. The first one has the number `acked + 1`.
+        in_flight: Sent messages that are not acknowledged yet. The first message has the number `acked + 1`.
         queued: Messages that are not sent yet, because too many earlier messages are unacknowledged.
-        piggybacked: Messages that wait for the next frame, which leaves at `ack_at_ms` at the latest.
-        sent_at_ms: When the oldest message in flight was last sent, or became the oldest.
-        first_sent_at_ms: When the oldest message in flight was first sent, or became the oldest.
+        piggybacked: Non-urgent messages that will be added to the next frame. They are sent by `ack_at_ms` at the
+            latest.
+        sent_at_ms: When the oldest unacknowledged message was last sent. Each new ack resets this to the current time.
+        first_sent_at_ms: Like `sent_at_ms`, but a resend does not update it.
         round_trip_ms: The longest recent time between sending a message and receiving its ack.
         resend_factor: The current backoff, as a multiple of the ack timeout.
         received: The highest sequence number received in order from the peer.
@@ -102,9 +104,9 @@ class _Session:
         )
 
     def needs_flush(self, now_ms: int) -> bool:
-        """Return whether `Link.flush` must process this connection.
+        """Return whether `Link.flush` has work to do for this connection.
 
-        This is the case if messages are queued, a timer has expired, or the connection has become idle.
+        The work is to send queued messages, to handle an expired timer, or to mark an idle connection as inactive.
         """
         resend_at_ms, ack_at_ms = self.resend_at_ms, self.ack_at_ms
         if self.queued or (resend_at_ms is None and ack_at_ms is None):
@@ -136,6 +138,8 @@ class Link:
         self._local = local
         self._profile = profile
         self._outbox = outbox
+        # Only an ack proves delivery. libzmq can drop queued messages on a reconnect, at a high-water mark, before the
+        # peer exists, on close and when a connection breaks.
         self._sessions: dict[Incarnation, _Session] = {}
         self.active_peers: dict[Incarnation, None] = {}  # peers with messages in flight or queued, or an ack to send
 
@@ -219,9 +223,9 @@ class Link:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def flush(self, now_ms: int) -> None:
-        """Turn the messages in the outbox, and all acks and resends that are due, into frames.
+        """Pack all outgoing messages into frames, including the acknowledgements and retransmissions that are due.
 
-        Each peer gets one frame, unless its messages exceed `LINK_FRAME_BYTES`.
+        Each peer gets one frame, or several frames if its messages exceed `LINK_FRAME_BYTES`.
         """
         outbox = self._outbox
         unreliable, reliable = outbox.unreliable, outbox.reliable

@@ -1,25 +1,25 @@
 """Majority mode: only the larger side of a network partition may start work.
 
-With `partition="available"` each side of a partition keeps working, and a job that both sides hold may run twice. With
-`partition="majority"` a node needs a *quorum lease* to accept, schedule, assign or start jobs, and to take over shards.
-Jobs that are already running continue without it.
+With `partition="available"`, both sides of a partition keep working, and a job may run on both sides. With
+`partition="majority"`, a node needs a *quorum lease* to accept, schedule or start jobs, and to take over shards. Jobs
+that are already running continue without the lease.
 
-A node renews its lease by pinging all members in every heartbeat interval. A member replies only to an incarnation that
-is in its member list. Each reply is a grant that is valid for `lease_ms` from the time at which the ping was sent, so
-only the local clock is used, and a connection that works in one direction grants nothing. The node has the lease while
-it holds grants from a majority.
+A node pings all members in every heartbeat interval. A member replies only if the node is in its member list. A reply
+is valid for `lease_ms` after the ping was sent, as measured by the node's own clock. The node holds the lease while it
+has valid replies from a majority.
 
-Before the jobs of a departed member start elsewhere, a majority must confirm that it has removed the member, and
-`takeover_delay_ms` must pass (see `takeover.py`). Any two majorities share a member, so the old primary has stopped
-before the new one starts.
+Before the jobs of a dead member start elsewhere, a majority must confirm that it has removed the member (see
+`takeover.py`). That majority no longer answers the member's pings, so the member cannot renew its lease. The new
+primary then waits for `takeover_delay_ms`, until the old lease has expired.
 
-The *voters* are the nodes that were members when this node last had the lease; after a restart they come from the
-journal. A new member becomes a voter at once, and replaces a dead voter if there is one. A member that leaves stops
-being a voter, and a dead one stops after `DEAD_VOTER_RETENTION_MS`. So a cluster that shrinks slowly keeps working, and
-after a sudden partition only the larger side does.
+The majority is computed over the *voters*: the nodes that were members when this node last held the lease. A new member
+becomes a voter, and replaces a dead voter if there is one. A member stops being a voter when it leaves, or when it has
+been dead for `DEAD_VOTER_RETENTION_MS`. The required majority therefore shrinks when nodes stop one at a time, but not
+in a sudden partition.
 
-Nodes do not run a consensus on the voters. Two changes within a few seconds can therefore leave two sides that both
-believe that they are the majority. The `quorum` setting prevents this by fixing the required number of nodes.
+Each node keeps its own list of voters, without a consensus protocol. After two membership changes within a few seconds,
+the lists can differ, and both sides of a partition can count as a majority. The `quorum` setting prevents this by
+fixing the required number of nodes.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ DEAD_VOTER_RETENTION_MS = 10_000
 This timer runs only while this node can reach a majority.
 """
 UNKNOWN_JOIN_NUMBER = 1 << 62
-"""A placeholder for a member's position in the order of joining, if the member is known only from the journal.
+"""The `join_number` of a former member that was read from the journal, which does not store join numbers.
 
-The placeholder is larger than every real position.
+Join numbers give the order in which members joined. This placeholder sorts after all real join numbers.
 """
 
 
@@ -52,13 +52,15 @@ class _Voter:
     """A node that is included in the cluster size when the required majority is computed.
 
     Attributes:
-        join_number: The node's position in the order of joining. It breaks a tie between two halves of the cluster.
-        counts_at_ms: The time from which a new member is included, unless it answers a ping earlier. Without this
-            delay, a joining node could turn a majority into a minority.
+        join_number: The node's position in the order of joining. In an even split, the half with the lowest join number
+            wins.
+        counts_at_ms: The time from which a new member counts towards the cluster size. It is reset to 0 when the member
+            answers a ping.
         gone_since_ms: When the node stopped being a member, or None if it is still a member.
     """
 
     join_number: int
+    # A new member that counted before it could answer pings might turn this node's majority into a minority.
     counts_at_ms: int = 0
     gone_since_ms: int | None = None
 
@@ -93,7 +95,7 @@ class Majority:
     def is_awaiting_first_lease(self) -> bool:
         """Whether this node has just started and is still trying to reach a majority of the members.
 
-        During that time, calls are delayed and not refused.
+        While this is true, the node delays requests such as enqueue calls instead of refusing them.
         """
         if not self.is_enabled or self._has_had_lease:
             return False
@@ -135,9 +137,10 @@ class Majority:
         """Return a message for users that explains why this node cannot reach a majority."""
         reachable_count = 1 + len(self._granting_members())
         if self._quorum:
-            return f"too few members are reachable ({reachable_count}), and quorum is {self._quorum}"
+            return f"too few members are reachable ({reachable_count}); the quorum setting requires {self._quorum}"
         return (
-            f'only {reachable_count} of {len(self._active_voters())} members are reachable, and partition is "majority"'
+            f"only {reachable_count} of {len(self._active_voters())} members are reachable, "
+            'but partition="majority" requires a majority'
         )
 
     # --- changing -------------------------------------------------------------------------------------------------
@@ -188,9 +191,10 @@ class Majority:
             self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
 
     def take_wait_ended(self) -> bool:
-        """Return True, only once, when this node's wait for a majority at startup has succeeded or timed out.
+        """Return whether this node has just stopped waiting for a majority at startup.
 
-        The calls that were delayed during the wait can then be handled.
+        The wait ends when a majority is reached or the wait times out. Only the first call after that returns True. The
+        caller must then handle the requests that were delayed.
         """
         has_ended = self._has_waiting_callers and not self.is_awaiting_first_lease
         self._has_waiting_callers = self._has_waiting_callers and not has_ended
@@ -263,7 +267,10 @@ class Majority:
             del self._granted_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which the next pings are due or the wait for the first quorum lease ends, or None."""
+        """Return the time of the next timer, or None.
+
+        There are two timers: one for pinging the members, and one for ending the wait for a majority at startup.
+        """
         if not self.is_enabled:
             return None
         deadlines = [self._ping_at_ms] if self._member_list.others else []

@@ -28,17 +28,17 @@ from .pauses import ParamsMatcher, Pauses, never_matches
 LARGE_CLUSTER_COUNT = 16
 """The number of members above which a cluster counts as large.
 
-In a large cluster, members send no extra messages for changes that their next heartbeat will announce.
+To reduce traffic, members of a large cluster announce some changes only in their heartbeats.
 """
 HEARTBEATS_PER_INTERVAL_COUNT = 25
-"""The approximate maximum number of heartbeats that a node receives in `Profile.heartbeat_ms`.
+"""The approximate maximum number of heartbeats that a node receives per `Profile.heartbeat_ms`.
 
-In a larger cluster, each member sends heartbeats less often.
+If the cluster has more members than this number, each member sends its heartbeats less often.
 """
 _ALWAYS_HASHED_COUNT = 13
-"""The number of leading `TaskSpec` fields that are always included in the hash of a task list.
+"""How many fields of `TaskSpec`, counted from the first, are always included in the hash of a member's tasks.
 
-These fields exist in every zhero release. A later field is included only if it differs from its default.
+These fields exist in every zhero release. Each remaining field is included only if it differs from its default.
 """
 
 
@@ -69,9 +69,7 @@ class Member:
         full_percent: How much of its job storage the member used at its last heartbeat.
         is_leaving: Whether the member has announced in a replication ack that it is about to leave.
         protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
-        clock_offset_ms: Local clock minus the member's clock, or None if not known yet. It converts the timestamps of a
-            shard that is taken over. It includes the transit time of a heartbeat, so a converted time may be slightly
-            late but is never early.
+        clock_offset_ms: The local clock minus the member's clock, or None if not measured yet.
     """
 
     info: MemberInfo
@@ -95,6 +93,8 @@ class Member:
     full_percent: int = 0
     is_leaving: bool = False
     protocol: int | None = None
+    # This converts the timestamps of a shard that is taken over. The offset includes the transit time of a heartbeat,
+    # so a converted time may be slightly late but is never early.
     clock_offset_ms: int | None = None
 
     @property
@@ -107,7 +107,7 @@ class Member:
         return self.heartbeat_count > 0 and not self.has_workers
 
     def lacks_task(self, task: str) -> bool:
-        """Return whether the member is known not to define `task`. Return False while its list of tasks is unknown."""
+        """Return True if the member does not define `task`. Return False if its list of tasks has not arrived yet."""
         return self.tasks_hash != 0 and task not in self.specs
 
     @property
@@ -135,17 +135,17 @@ class DepartedMember:
 
 
 class MemberList:
-    """All members that this node knows, including itself.
+    """This node's list of the cluster's members, including the node itself.
 
     Attributes:
         local: The entry of this node.
         members: The live members by incarnation, starting with this node.
-        others: The live members except this node, sorted by incarnation so that all nodes use the same order. A change
-            creates a new list, so callers may remove members while they iterate.
+        others: The live members except this node, sorted by incarnation. Each change creates a new list object, so it
+            is safe to remove members during an iteration.
         departed: The members that have died or left, by incarnation, oldest first.
-        specs: The tasks of all members together. Enqueue calls and schedules are checked against them.
-        mismatch_counts: For each task, the number of members whose definition conflicts with the one in `specs`.
-        matched_work: The task names and definitions for which `Member.eligible_work` is up to date.
+        specs: The tasks of all members, by name. They are used to validate enqueue calls and schedules.
+        mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
+        matched_work: The (task name, task definition) pairs that `match_workers` has already processed.
     """
 
     def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
@@ -221,9 +221,10 @@ class MemberList:
     def is_large(self) -> bool:
         """Whether the cluster has more than `LARGE_CLUSTER_COUNT` members.
 
-        In a large cluster, a node sends no separate messages about changes that its next heartbeat announces. Otherwise
-        many nodes that start together would spend most of their time connecting to one another.
+        To reduce traffic, members of a large cluster announce some changes only in their heartbeats.
         """
+        # With separate messages, many nodes that start together would spend most of their time connecting to each
+        # other.
         return len(self.members) > LARGE_CLUSTER_COUNT
 
     @property
@@ -305,24 +306,21 @@ class MemberList:
         A kind of job is a `(task name, task definition)` pair. The result is stored in `Member.eligible_work`, and is
         cached until `clear_matches` is called.
 
-        The candidates are the members that define the task. Three conditions narrow them down:
+        A member must define the task. Members are then filtered by these conditions, in order:
 
-        1. The member has workers, and its task comes from the same program as the job. If no member has that program,
-           the task is added to `unmatched_programs`.
+        1. The member's task is a version of the job's task, and not an unrelated task with the same name.
         2. The member's function accepts the job's arguments.
-        3. The member's `version` of the task is at least that of the job.
+        3. The member's `version` of the task is at least as high as the job's version.
+        4. The member has workers.
 
-        A condition is skipped if no member meets it. Otherwise a job could wait for ever for code that a deploy has
-        removed.
-
-        A member without workers can satisfy conditions 2 and 3. So if a newly deployed web process enqueues a job, the
-        job waits for the new workers.
+        A condition is skipped if it would exclude all remaining members.
         """
         for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
             task, required = work[0], parse_definition(work[1])
             if task in self.pauses.tasks:
                 self.matched_work.add(work)  # no member may run a paused task
                 continue
+            # Conditions are skipped so that a job never waits forever for code that a deploy has removed.
             candidates = [member for member in self.members.values() if task in member.specs]
             same_program = [
                 member for member in candidates if definition_of(member.specs[task]).is_same_program(required)
@@ -331,6 +329,8 @@ class MemberList:
                 self.unmatched_programs.append((task, required.function))
             if not all(member.lacks_workers for member in same_program):
                 candidates = same_program
+            # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
+            # matches only that process, and waits until the new workers have joined.
             candidates = [
                 member for member in candidates if definition_of(member.specs[task]).accepts(required)
             ] or candidates
@@ -412,14 +412,17 @@ class MemberList:
     def has_stopped_for_certain(self, incarnation: Incarnation) -> bool:
         """Return whether a former member has certainly stopped, because it left gracefully or its crash was confirmed.
 
-        If so, the member's backups know about every job that the member started. A member that only became unreachable
-        might still be running.
+        Return False for a member that only became unreachable, because that member might still be running.
         """
+        # If this returns True, the member's backups have a record of every job that the member started.
         departed = self.departed.get(incarnation)
         return departed is not None and (departed.is_confirmed or departed.state is MemberState.LEFT)
 
     def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
-        """Move a member that has died or left to `departed`. `MemberUpdate` describes `is_confirmed`."""
+        """Move a member that has died or left from the live members to `departed`.
+
+        `is_confirmed` means that the member's process has certainly stopped, and is not just unreachable.
+        """
         del self.members[member.incarnation]
         del self._incarnation_by_node[member.incarnation.node]
         self._rebuild_caches()
@@ -464,7 +467,7 @@ class MemberList:
             self._incarnation_by_node
         ) != len(self.members):
             raise Bug(
-                f"the node index {list(self._incarnation_by_node.values())} does not match the members "
+                f"`_incarnation_by_node` contains {list(self._incarnation_by_node.values())}, but the members are "
                 f"{list(self.members)}"
             )
         if any(incarnation in self.members for incarnation in self.departed):
@@ -474,9 +477,10 @@ class MemberList:
 
 
 def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
-    """Return whether two definitions of a task conflict: they have different options or come from different programs.
+    """Return whether two definitions of a task conflict.
 
-    A difference only in code or version is normal during a deploy, and is not a conflict.
+    They conflict if their options differ, or if they are unrelated functions that share a task name. Two versions of
+    the same function are normal during a deploy, and do not conflict.
     """
     if first == second:
         return False
@@ -497,10 +501,11 @@ def heartbeat_scale(member_count: int) -> int:
 def hash_task_table(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
     """Return a non-zero hash of a member's task definitions and the active pause rules.
 
-    Members that run different zhero versions compare this hash, and keep requesting a member's tasks while the hashes
-    differ. The hashed text must therefore stay the same from release to release. It contains the field names of
-    `TaskSpec` and the reprs of `LimitSpec` and `UniqueRule`.
+    The same input must have the same hash in every zhero release.
     """
+    # Members that run different zhero versions compare this hash, and keep requesting a member's tasks while the hashes
+    # differ. The hashed text contains the field names of `TaskSpec` and the reprs of `LimitSpec` and `UniqueRule`, so
+    # these must not change.
     hashed = blake2b(digest_size=8)
     options = list(enumerate(fields(TaskSpec)))
     for name in sorted(specs):

@@ -1,11 +1,12 @@
 """The entry point of the membership layer: it connects the components and filters incoming frames.
 
-A frame that is addressed to another incarnation is dropped. For other frames the sender decides what happens:
+A frame that is addressed to another incarnation is dropped. The handling of other frames depends on their sender:
 
-- From a member, the frame counts as a sign that it is alive, and its ack and reliable messages are passed to `Link`.
-- From a departed incarnation, only updates about this node are applied. A dead sender is notified that it is dead.
-- From any other sender, only client requests, join requests, identity conflicts and updates about this node are
-  accepted.
+- A frame from a member shows that the member is alive. Its ack and its reliable messages are passed to `Link`.
+- If the sender has left or was declared dead, only its reports about this node's state are applied. A sender that was
+  declared dead is notified, so that it can rejoin.
+- Any other sender may send only client requests, join requests, reports of a duplicate node id, and reports about this
+  node's state.
 
 Messages that are not about membership are returned to the engine.
 """
@@ -52,12 +53,13 @@ from .swim import Swim
 
 CLIENT_MESSAGES = (ClientRequest, AbandonRequest, Hello)
 DRIFT_INTERVAL_MS = 50
-"""The shortest time in which the clocks of two members can drift 1 ms apart, if each is wrong by at most 1 %."""
-TASKS_REQUEST_DELAY_MS = 2_000
-"""Minimum time between receiving a member's list of tasks and requesting that list again.
+"""The shortest time in which the clocks of two members are assumed to drift 1 ms apart.
 
-Heartbeats that were already in transit may still contain the hash of the old list.
+The value assumes that each clock runs at most 1% too fast or too slow.
 """
+# A heartbeat that was already in transit may contain the hash of the old list, and must not cause a new request.
+TASKS_REQUEST_DELAY_MS = 2_000
+"""Minimum time between receiving a member's list of tasks and requesting that list again."""
 TASKS_REQUEST_RETRY_MS = 10_000
 """Time after which an unanswered request for a member's list of tasks is repeated. The reply can be slow."""
 
@@ -223,7 +225,7 @@ class Membership:
         return other_messages
 
     def _handle_updates_about_self(self, frame: Frame, now_ms: int) -> None:
-        """Apply what a non-member reports about this node's state. Ignore what it reports about other nodes."""
+        """Apply the updates about this node's own state in a frame from a non-member. Ignore all other updates."""
         for message in frame.messages:
             if isinstance(message, MemberUpdates):
                 about_self = [
@@ -237,9 +239,9 @@ class Membership:
     def _introduce_if_suspected(
         self, sender: Incarnation, message: MemberUpdates, about_self: list[MemberUpdate]
     ) -> None:
-        """Send this node's member list to an unknown sender that suspects this node of being dead.
+        """Send this node's member list to a non-member that suspects this node of being dead.
 
-        Once the two nodes know each other, this node can refute the suspicion.
+        The two nodes then add each other as members, which allows this node to refute the suspicion.
         """
         sender_update = next(
             (
@@ -297,7 +299,7 @@ class Membership:
 
     def _apply_heartbeat(self, member: Member, heartbeat: Heartbeat, now_ms: int) -> None:
         if not is_valid_heartbeat(heartbeat):
-            self._outbox.emit(PeerMisbehaved(member.incarnation, "sent a heartbeat with invalid numbers"))
+            self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
         if heartbeat.protocol < OLDEST_PROTOCOL and heartbeat.protocol != member.protocol:
             self._outbox.emit(PeerOutdated(member.info))
@@ -321,9 +323,9 @@ class Membership:
             self._update_task_table(member, heartbeat.tasks_hash, now_ms)
 
     def _update_task_table(self, member: Member, tasks_hash: int, now_ms: int) -> None:
-        """Obtain the list of tasks of a member whose heartbeat announces a new `tasks_hash`.
+        """Update the stored list of a member's tasks, after its heartbeat has announced a new `tasks_hash`.
 
-        The list is copied from another member that has the same hash, or else requested from the member.
+        If another member has the same hash, copy that member's list. Otherwise request the list from `member`.
         """
         same_table_member = next((other for other in self._member_list if other.tasks_hash == tasks_hash), None)
         if same_table_member is not None:
@@ -341,7 +343,7 @@ class Membership:
         self.send_task_table(sender)
 
     def send_task_table(self, to: Incarnation) -> None:
-        """Send the list of tasks that this node can run, and all known pause rules, to a member."""
+        """Send the list of tasks that this node can run, and all stored pause rules, to a member."""
         local = self._member_list.local
         specs = list(local.specs.values())
         pauses = self._member_list.pauses.known
@@ -357,7 +359,7 @@ class Membership:
         member.specs = {name: spec for name, spec in islice(advertised.items(), TASKS_MAX_COUNT) if is_valid_spec(spec)}
         if len(member.specs) < len(advertised):
             self._outbox.emit(
-                PeerMisbehaved(sender, f"sent {len(advertised) - len(member.specs)} invalid task definitions")
+                PeerMisbehaved(sender, f"the peer sent {len(advertised) - len(member.specs)} invalid task definitions")
             )
         member.tasks_hash = message.hash
         if not member.heartbeat_count:  # a new member can be given jobs before its first heartbeat
@@ -398,7 +400,7 @@ class Membership:
         self._on_rejoined(previous, now_ms)
 
     def leave(self) -> None:
-        """Send the leave message to every node that may count this one as a member."""
+        """Send a leave message to all members, and to the nodes that have not answered this node's join request."""
         self._swim.leave()
         self._joining.withdraw()
 
@@ -433,8 +435,9 @@ class Membership:
         self.majority.tick(now_ms)
 
     def process_pending(self, now_ms: int) -> None:
-        """Update the quorum lease, and drop the state of members that are gone. Call this after the members have
-        changed.
+        """Update the membership components after the member list has changed.
+
+        This checks whether a majority is still reachable, and deletes the state of members that have died or left.
         """
         self.majority.update_lease(now_ms)
         self._detector.process_pending()

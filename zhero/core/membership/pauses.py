@@ -1,11 +1,12 @@
-"""Pause rules, which keep the accepted jobs of a task from starting anywhere in the cluster.
+"""Pause rules, which keep the queued jobs of a task from starting anywhere in the cluster.
 
-Every member stores all pause rules and applies them to its own shards, so the rules need no coordinator and no
-failover. A member that is asked to pause or resume a task sends the update to all other members at once. The rules are
-sent together with the member's list of tasks, and are part of that list's hash. So the heartbeats of a member reveal
-whether it has missed an update.
+Every member stores all pause rules and applies them to its own shards. There is no coordinator. When a user pauses or
+resumes a task, the member that receives the request sends the rule to all other members.
 
-A member stores the latest update for each task and argument filter, up to `PAUSES_MAX_COUNT` updates.
+Each heartbeat contains a hash of the sender's tasks and pause rules. If a member has missed a rule, it receives a hash
+that it does not recognize. It then requests the sender's tasks and rules.
+
+A member stores the latest rule for each task and argument filter, up to `PAUSES_MAX_COUNT` rules.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class Pauses:
 
     @property
     def known(self) -> list[Pause]:
-        """All stored pause rules, for sending to other members. Rules that a resume call has ended are included."""
+        """All stored pause rules, including the rules whose jobs have been resumed."""
         return list(self._latest.values())
 
     @property
@@ -63,9 +64,7 @@ class Pauses:
         return now_ms + self.wall_clock_offset_ms
 
     def lacks_capacity_for(self, pause: Pause) -> bool:
-        """Return whether `pause` cannot be stored, because it is a new rule and the maximum number of
-        rules is reached.
-        """
+        """Return whether `pause` is a new rule that cannot be stored, because the table of rules is full."""
         return len(self._latest) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._latest
 
     def make_update(self, task: str, where: bytes, duration_ms: int, now_ms: int, *, lifted: bool) -> Pause:
@@ -90,7 +89,7 @@ class Pauses:
                 self._rebuild_index()
 
     def tick(self, now_ms: int) -> None:
-        """Remove the pause rules that have expired, and the rules that a resume call ended more than a day ago."""
+        """Remove the pause rules that have expired, and the rules whose jobs were resumed more than a day ago."""
         wall_ms = self.wall_clock_ms(now_ms)
         for key, pause in list(self._latest.items()):
             # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
@@ -117,10 +116,10 @@ class Pauses:
 
     @property
     def partial_pauses(self) -> tuple[Callable[[str, bytes], bool] | None, set[str]]:
-        """A pair `(is_paused, task names)` for the pause rules that affect only jobs with certain arguments.
+        """The pause rules that affect only jobs with certain arguments, as a pair `(is_paused, task_names)`.
 
-        `is_paused(task, params)` returns whether a job with these encoded arguments is paused. `is_paused` is None if
-        there are no such rules.
+        `is_paused(task, params)` returns whether a job with these encoded arguments is paused. `task_names` is the set
+        of tasks that have such a rule. If there are no such rules, `is_paused` is None.
         """
         return (self._is_job_paused if self._filters_by_task else None), set(self._filters_by_task)
 

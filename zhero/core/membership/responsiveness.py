@@ -1,9 +1,10 @@
-"""Detect a member that sends heartbeats but acknowledges no messages.
+"""Detection of members that send heartbeats but acknowledge no messages.
 
-Heartbeats use their own socket and thread, so they do not prove that a member's inbox works. A firewall that blocks one
-port or one direction has this effect. The member is reported and not declared dead, because it is still running jobs.
+Heartbeats use their own socket and thread. A member can therefore send heartbeats while it receives no messages, for
+example if a firewall blocks one of its ports. This node reports such a member, but does not declare it dead, because
+the member is still running jobs.
 
-The module stores one entry per member: the oldest message that the member has not acknowledged.
+For each member, this module tracks only the oldest unacknowledged message.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from ..schema.members import Incarnation
 from .link import RESEND_MAX_FACTOR, Link
 from .member_list import Member, MemberList
 
+# This exceeds the longest resend backoff, so a message that was lost in a network partition is resent before the
+# report.
 UNRESPONSIVE_FACTOR = RESEND_MAX_FACTOR + 2
-"""A member is reported as unresponsive if it has not acknowledged a message for `resend_ms` times this factor.
-
-That is long enough for the message to be sent again after a network partition has ended.
+"""The time without an acknowledgement after which a member is reported as unresponsive, as a multiple of `resend_ms`.
 """
 
 

@@ -3,14 +3,21 @@
 The rules are those of SWIM (Das, Gupta, Motivala 2002) with the Lifeguard extensions (arXiv 1707.00788), as
 hashicorp/memberlist implements them:
 
-- Only a member itself raises its refute count. An ALIVE update needs a higher count than the known one; a SUSPECT
-  update needs at least the same count. A member that learns that it is suspected broadcasts a higher count.
-- A suspect that stays silent is declared dead after a timeout. Each member that confirms the suspicion shortens it.
-- DEAD and LEFT are final for an incarnation. A node that learns that it was declared dead rejoins as a new one.
+- Each member has a *refute count*, which only the member itself increases. When a member learns that it is suspected to
+  be dead, it broadcasts an ALIVE update with a higher count.
+- An ALIVE update is applied only if its count is higher than the stored count. A SUSPECT update is also applied if the
+  counts are equal.
+- A suspected member that stays silent is declared dead after a timeout. The timeout gets shorter when other members
+  confirm the suspicion.
+- DEAD and LEFT are final states. A node that was declared dead must rejoin with a new incarnation.
 
-There are two differences from SWIM. An update goes directly to all members and is not relayed; a member that misses it
-catches up through a member list exchange (see `joining.py`). And direct contact outweighs gossip: a message from a
-suspect clears the suspicion, and a report that a recently seen member is dead is only forwarded to that member.
+This module differs from SWIM in two ways:
+
+- An update is sent directly to all members and is not relayed. A member that misses an update receives it later, when
+  member lists are exchanged (see `joining.py`).
+- Direct contact overrides gossip. Any message from a suspected member clears the suspicion. A node does not accept a
+  report that a member is dead if it has recently received a message from that member. The node forwards the report to
+  that member instead.
 """
 
 from __future__ import annotations
@@ -41,11 +48,12 @@ from .majority import Majority
 from .member_list import DepartedMember, Member, MemberList
 
 CONFIRMATION_COUNT = 2
-"""How many other members must confirm a suspicion to get the shortest timeout for declaring a member dead."""
+"""The number of members that must confirm a suspicion to reduce the timeout for declaring a member dead to its minimum.
+"""
 HEALTH_SCORE_MAX = 7
-"""The maximum of a node's health score, which rises when the node notices that it is slow itself.
+"""The upper limit of `Swim.health_score`. A higher score means that this node itself is slow.
 
-The node multiplies its failure detection timeouts by `score + 1`.
+The node multiplies its failure detection timeouts by `health_score + 1`.
 """
 TOMBSTONE_SWEEP_INTERVAL_MS = 60_000
 RECONNECT_INTERVAL_MS = 2_000
@@ -127,10 +135,11 @@ class Swim:
         return self._profile.silence_ms * self._member_list.heartbeat_scale * self.timeout_factor
 
     def record_tick(self, *, is_late: bool) -> None:
-        """Record whether this node's periodic timer fired late, which is a sign that this node is slow.
+        """Record whether this node's periodic timer fired late.
 
-        A slow node also reads messages late.
+        Late timers show that this node is slow, and make it lengthen its failure detection timeouts.
         """
+        # A slow node also reads messages late, and could mistake that delay for the silence of other members.
         self._lateness = min(HEALTH_SCORE_MAX, self._lateness + 1) if is_late else max(0, self._lateness - 1)
 
     def worsen_health(self) -> None:
@@ -154,12 +163,12 @@ class Swim:
     def apply_updates(self, sender: Incarnation, updates: list[MemberUpdate], now_ms: int) -> None:
         """Apply the member states that `sender` reports.
 
-        If the sender lists a member as live that has died or left, reply with a correction.
+        If the sender reports that a member is alive, but that member has died or left, send a correction to the sender.
         """
         corrections: list[MemberUpdate] = []
         for gossip in updates:
             if not is_valid_member_update(gossip):
-                self._outbox.emit(PeerMisbehaved(sender, "sent a member update with invalid fields"))
+                self._outbox.emit(PeerMisbehaved(sender, "the peer sent a member update with invalid fields"))
             elif gossip.member.incarnation.node == self.local_incarnation.node:
                 self._apply_update_about_self(sender, gossip, now_ms)
             else:
@@ -220,12 +229,12 @@ class Swim:
         return now_ms - member.last_seen_at_ms < self.silence_ms
 
     def _forward_suspicion(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
-        """Inform `member` that another node suspects it of being dead, so that the member can show that it is alive.
+        """Inform `member` that another node suspects it of being dead, so that the member can refute the suspicion.
 
-        The suspecting node might be unable to reach the member directly. This node does not start to suspect the member
-        itself. If it did, each exchange of member lists would spread the suspicion again. That would never end when
-        many slow nodes start together.
+        This node does not start to suspect the member itself.
         """
+        # The suspecting node might be unable to reach the member directly. If this node adopted the suspicion, each
+        # exchange of member lists would spread it again. That would never end when many slow nodes start together.
         if (
             now_ms - self._forwarded_at_ms.get(member.incarnation, -self._profile.heartbeat_ms)
             >= self._profile.heartbeat_ms
@@ -262,7 +271,7 @@ class Swim:
         """Add a new member and connect to it. Return None if the update is invalid or outdated, or the list is full."""
         info = update.member
         if not is_valid_member_update(update):
-            self._outbox.emit(PeerMisbehaved(info.incarnation, "cannot be admitted: its details are invalid"))
+            self._outbox.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: its member data is invalid"))
             return None
         # Two processes cannot listen on one port, so the later process at an address has replaced the earlier one.
         for other in self._member_list.others:
@@ -273,7 +282,7 @@ class Swim:
                 break
         member = self._member_list.add(update, now_ms)
         if member is None:
-            self._outbox.emit(PeerMisbehaved(info.incarnation, "cannot be admitted: the member list is full"))
+            self._outbox.emit(PeerMisbehaved(info.incarnation, "the peer cannot join: the member list is full"))
             return None
         self._outbox.add_effect(Connect(info))
         self._link.open(info.incarnation)
@@ -306,10 +315,12 @@ class Swim:
             self._outbox.emit(SuspicionCleared(member.info))
 
     def declare_dead(self, member: Member, cause: DeathCause, now_ms: int, *, is_confirmed: bool | None = None) -> None:
-        """Declare a member dead and remove it. Inform all members, unless another member reported the death.
+        """Declare a member dead and remove it from the member list.
+
+        Also inform all other members, unless this node learned of the death from another member.
 
         Args:
-            is_confirmed: See `MemberUpdate`. If None, it is derived from the cause.
+            is_confirmed: Whether the member's process has certainly stopped. If None, this is derived from `cause`.
         """
         if is_confirmed is None:
             # A member that was silent before it ended may have kept working on the other side of a partition.
@@ -410,7 +421,7 @@ class Swim:
     def _suspects_to_reconnect(self, now_ms: int) -> list[Incarnation]:
         """Return the suspected members to which this node should reconnect now.
 
-        This applies only while the node lacks a required majority, and so cannot declare these members dead.
+        The list is empty unless this node is on the minority side of a network partition, in majority mode.
         """
         return [
             incarnation
@@ -424,13 +435,11 @@ class Swim:
         )
 
     def _reconnect(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Close and reopen the connection to a member that is suspected to be dead.
-
-        TCP retries a broken connection less and less often, so a new connection notices the end of a partition sooner.
-        """
+        """Close and reopen the connection to a member that is suspected to be dead."""
         member = self._member_list.get(incarnation)
         assert member is not None
         self._suspicions[incarnation].reconnected_at_ms = now_ms
+        # TCP retries a broken connection less and less often. A new connection detects the end of a partition sooner.
         self._outbox.add_effect(Disconnect(incarnation))
         self._outbox.add_effect(Connect(member.info))
 

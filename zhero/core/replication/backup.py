@@ -1,14 +1,16 @@
 """Replication as seen by a backup: this node stores replicas of the shards of other primaries.
 
-A primary sends a snapshot in chunks and then every entry, in order, over a reliable connection. A replica is *in sync*
-once the last chunk has arrived. The backup sends at most one ack per shard and loop iteration. Each ack also covers all
-earlier entries. If the shard has many stored results, they arrive later, between the entries. When two replicas have
-the same last index, the replica that has all results is preferred for a takeover.
+A primary first sends a snapshot of its shard in chunks, and then sends every new log entry. A replica is *in sync* once
+the last snapshot chunk has arrived. The backup sends at most one acknowledgement per shard in each loop iteration. An
+acknowledgement also covers all earlier entries.
 
-If a message from the primary cannot be applied to a replica, the replica has *diverged*. The backup then drops it, and
-the primary sends a new snapshot.
+If a shard has many stored job results, the primary sends them after the snapshot. A failover prefers a replica that has
+received all results, if the replicas are otherwise equally up to date.
 
-`primary.py` implements the other side.
+If the backup cannot apply a message from the primary, the replica has *diverged*. The backup then drops the replica,
+and the primary sends a new snapshot.
+
+`primary.py` implements the primary's side.
 """
 
 from __future__ import annotations
@@ -39,17 +41,15 @@ from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entr
 from ..schema.values import Header
 from .log import LocalShards
 
+# A primary has at most two shards. Any further replicas belong to older versions of those two shards.
 REPLICAS_MAX_COUNT = 8
-"""Maximum number of replicas that a node keeps for one primary.
-
-A primary has at most two shards. Any further replicas belong to older versions of those two shards.
-"""
+"""Maximum number of replicas that a node keeps for one primary."""
+# Without this delay, a primary would send snapshots continuously to a backup that cannot apply them.
 RESYNC_DELAY_MS = 250
 RESYNC_DELAY_MAX_MS = 60_000
-"""The longest time that a backup waits before it notifies the primary that it has dropped an inconsistent replica.
+"""The maximum delay before a backup requests a new snapshot to replace an inconsistent replica.
 
-The delay starts at `RESYNC_DELAY_MS` and doubles each time. The report makes the primary send a new snapshot, so
-without the delay two incompatible nodes would exchange snapshots continuously.
+The delay starts at `RESYNC_DELAY_MS`, and doubles each time that the replica becomes inconsistent again.
 """
 
 
@@ -309,13 +309,13 @@ class Replicas:
                 break
 
     def is_acked(self, shard_id: ShardId, index: int) -> bool:
-        """Return whether this backup has stored log entry `index` of a shard safely enough to acknowledge it.
+        """Return whether this backup may acknowledge log entry `index` of a shard.
 
-        If the node has a journal, the entry must be on disk. The result is also True if there is nothing to wait for,
-        for example because the replica was dropped.
+        The result is False only while the backup is waiting for its journal to store the entry.
         """
         replica = self._get_mutable(shard_id) if self.has_journal else None
         if replica is None or not replica.is_in_sync or self._acks_from_memory:
+            # There is nothing to wait for, for example because the replica was dropped.
             return True
         return replica.journaled_index >= min(index, replica.last_index)
 
@@ -354,10 +354,10 @@ class Replicas:
             raise Bug("acknowledgements are waiting to be sent, but `pending_work.acks` is not set")
 
     def expire(self, member_list: MemberList, now_ms: int) -> None:
-        """Remove expired job results from all replicas, and send the notifications about dropped replicas that are due.
+        """Do the periodic maintenance of this node's replicas.
 
-        A primary is notified when this node has dropped its inconsistent replica. Results expire according to the clock
-        of the replica's primary.
+        This removes the expired job results from each replica. It also requests new snapshots for replicas that were
+        dropped as inconsistent, once their retry delay has passed.
         """
         for shard_id, divergence in list(self._divergences.items()):
             if shard_id.primary not in member_list:
@@ -368,6 +368,7 @@ class Replicas:
         for shard_id, replica in self._replicas.items():
             if replica.is_frozen:
                 continue
+            # Results expire according to the clock of the replica's primary.
             clock_offset_ms = member_list.clock_offset_ms(shard_id.primary)
             replica.shard.results.expire(
                 now_ms - (replica.clock_offset_ms if clock_offset_ms is None else clock_offset_ms)

@@ -74,12 +74,12 @@ class ShardLog:
 
     Attributes:
         is_frozen: Whether the shard must not be changed, because another node may be its primary now.
-        buffered_reports: The job results that arrived while `is_frozen` was set, each with its worker. A result of None
-            means that the worker returned the job without starting it.
-        is_strict: Whether a commit needs the ack of every in-sync backup. In majority mode, this ensures that one side
-            of a network partition never starts a job that the other side does not know about.
-        on_append: A callback that receives each new log entry and its index. Jobs can still be added to a `Put` entry
-            until `seal` is called.
+        buffered_reports: The job results that arrived while `is_frozen` was set, as (worker, result) pairs. A result of
+            None means that the worker returned the job without starting it.
+        is_strict: Whether a log entry is committed only after every in-sync backup has acknowledged it. This is true if
+            `partition="majority"` is set.
+        on_append: A callback that receives each new log entry and its index. A `Put` entry can still get more jobs
+            after the callback, until `seal` is called.
     """
 
     __slots__ = (
@@ -114,6 +114,7 @@ class ShardLog:
         self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
         self.is_frozen = False
         self.buffered_reports: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
+        # This ensures that one side of a network partition never starts a job that the other side has no record of.
         self.is_strict = shard.limits.majority
         self.unsent_entries: list[Entry] = []  # not yet sent to the backups
         self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
@@ -128,10 +129,10 @@ class ShardLog:
 
     @property
     def primary(self) -> Incarnation:
-        """The incarnation of the primary that appears in the shard's id.
+        """The primary's incarnation, as it appears in the shard's id.
 
-        After this node has rejoined, `shard.primary` has the new incarnation immediately. This property keeps the old
-        incarnation until the node resumes serving the shard.
+        After this node has rejoined the cluster, the id keeps the old incarnation until the node serves the shard
+        again. In contrast, `shard.primary` changes immediately.
         """
         return self.id.primary
 
@@ -144,8 +145,8 @@ class ShardLog:
     def term(self) -> int:
         """The term number that is part of the shard's id.
 
-        For the delayed queue, the term increases whenever a new leader is elected. For a node's local queue, the term
-        increases whenever the node hands the shard off to another member.
+        The term of the shard that holds the delayed jobs increases with each leader election. The term of a node's own
+        shard increases each time that the node hands its jobs off to another member.
         """
         return self.id.term
 
@@ -182,8 +183,7 @@ class ShardLog:
     def _merge_put(self, last_put: Put, entry: Put) -> bool:
         """Try to add the jobs of `entry` to the last log entry, `last_put`, and return whether that was possible.
 
-        Both entries must have the same header and timestamps, and the result must not be too large. So a hundred
-        enqueue calls in one loop iteration produce a single log entry.
+        Both entries must have the same header and timestamps, and the combined entry must not be too large.
         """
         if (
             last_put.header is not entry.header
@@ -200,6 +200,7 @@ class ShardLog:
         self._open_put_bytes += params_bytes(entry.jobs)
         if self._open_put_bytes > MERGED_MAX_BYTES:
             return False
+        # In this way, a hundred enqueue calls in one loop iteration produce a single log entry.
         self.shard.extend_last_put(entry)
         last_put.jobs += entry.jobs
         return True
@@ -237,11 +238,11 @@ class ShardLog:
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
     def only_backup(self, replica_count: int) -> Incarnation | None:
-        """Return the shard's backup if there is exactly one, and a commit with `replica_count` replicas needs its ack.
+        """Return the backup whose acknowledgement alone commits a log entry, or None if there is no such backup.
 
-        Otherwise return None. The primary can assign a job to that backup without waiting for the commit, because the
-        backup receives the job's log entry before the assignment.
+        The primary may assign an uncommitted job to this backup.
         """
+        # Such an assignment is safe, because the backup receives the job's log entry before the assignment.
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
         ((incarnation, backup),) = self.backups.items()
@@ -249,9 +250,10 @@ class ShardLog:
         return incarnation if is_complete and not self.is_strict else None
 
     def when_committed(self, replica_count: int, callback: Callable[[], None]) -> None:
-        """Call `callback` as soon as all current log entries are committed with `replica_count` replicas.
+        """Call `callback` as soon as all current log entries are committed on `replica_count` backups.
 
-        The call happens either immediately, or later from `release_committed`.
+        If the entries are already committed, the call happens immediately. Otherwise `release_committed` makes the call
+        later.
         """
         if self.is_committed(replica_count):
             callback()
@@ -269,7 +271,10 @@ class ShardLog:
         self.commit_waiters[replica_count].append((self.shard.last_index, callback))
 
     def is_committed(self, replica_count: int) -> bool:
-        """Return whether all entries are committed with `replica_count` replicas, and no callback is waiting."""
+        """Return whether all log entries are committed on `replica_count` backups.
+
+        Return False if callbacks from `when_committed` for this replica count have not run yet.
+        """
         return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index
 
     def release_committed(self) -> bool:
@@ -297,10 +302,10 @@ class ShardLog:
 class LocalShards:
     """The shards that this node serves as primary.
 
-    These are the node's own shard of jobs and, if the node is the elected leader, the shard of the delayed queue.
+    Every node has its own shard of jobs. The elected leader has a second shard, which holds the delayed jobs.
 
     Attributes:
-        logs: The one or two logs, stored as a tuple because they are iterated many times per job.
+        logs: The logs of these shards.
     """
 
     __slots__ = ("_has_journal", "_journal_is_late", "_limits", "_pause", "delayed", "logs", "on_new", "own")
@@ -308,6 +313,7 @@ class LocalShards:
     def __init__(self, own: ShardLog) -> None:
         self.own = own
         self.delayed: ShardLog | None = None
+        # A tuple is fast to iterate, and the logs are iterated many times per job.
         self.logs: tuple[ShardLog, ...] = (own,)
         self.on_new: Callable[[ShardLog], None] | None = None
         self._has_journal = self._journal_is_late = False
@@ -356,9 +362,9 @@ class LocalShards:
             log.enable_journal()
 
     def activate(self, log: ShardLog) -> ShardLog:
-        """Start serving the shard `log`, and return it.
+        """Start serving the shard `log` as its primary, and return `log`.
 
-        The new shard replaces this node's current local queue or delayed queue, depending on the shard's kind.
+        `log` replaces the previous shard of the same kind: either this node's own shard or the shard of delayed jobs.
         """
         if log.name == "own":
             self.own = log
@@ -381,7 +387,7 @@ class LocalShards:
     def get(self, shard_id: ShardId) -> ShardLog | None:
         """Return the log of a shard that this node serves as primary, or None.
 
-        The log is returned even while changes to the shard are suspended during a failover.
+        Unlike `get_active`, this method also returns a shard that is temporarily read-only during a failover.
         """
         for log in self.logs:
             if log.id == shard_id:

@@ -1,14 +1,14 @@
 """Replication as seen by a primary: choosing backups, and sending snapshots and log entries to the backups.
 
-A new backup receives a snapshot and then every entry, in order, over a reliable connection. Its replica is *in sync*
-once the last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per
-loop iteration, and so are acks.
+A new backup first receives a snapshot of the shard in chunks, and then receives every new log entry. Its replica is *in
+sync* once the last chunk has arrived. An acknowledgement of an entry also covers all earlier entries. Entries and
+acknowledgements are sent in batches, once per loop iteration.
 
-The number of replicas that a commit needs decreases only when a member dies or leaves. A backup that is slow, almost
-full or leaving is replaced: the primary first adds another backup, and removes the old one when the new one has caught
-up. If a full backup cannot be replaced, the primary accepts no new jobs.
+A slow backup never reduces the number of replicas that a commit needs. Instead, the primary replaces a backup that is
+slow, almost full or leaving. The primary first adds a new backup, and removes the old backup when the new backup has
+caught up. If a full backup cannot be replaced, the primary accepts no new jobs.
 
-`backup.py` implements the other side.
+`backup.py` implements the backup's side.
 """
 
 from __future__ import annotations
@@ -43,15 +43,13 @@ from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
 DEGRADED_REPORT_MS = 30_000
 """How long jobs must have too few replicas before the node reports the problem.
 
-During a rolling deploy, a node can be the only member for a short time. The delay avoids a warning in that case.
+The delay avoids a warning during a rolling deploy, when a node can briefly be the only member.
 """
 SLOW_ACK_MS = 1_000
 """How long the primary waits for an ack from a backup before it adds another backup."""
+# Large chunks make the snapshot finish quickly. This matters because new jobs wait until it has finished.
 SNAPSHOT_CHUNK_FACTOR = 8
-"""The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`.
-
-Snapshot chunks are large so that the snapshot finishes quickly, because new jobs wait until it has finished.
-"""
+"""The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`."""
 LINK_POLL_MS = 5
 """How often the primary checks whether the connection to a backup has room for the next snapshot chunk."""
 
@@ -257,7 +255,7 @@ class Replicator:
     def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
         """Return whether the backup `leaving_member` is no longer needed.
 
-        This is the case if enough other backups have all the data of that backup.
+        A backup is no longer needed once enough other backups have stored all of its data.
         """
         acked_index = max(0, log.backups[leaving_member].acked_index)
         staying = [member.incarnation for member in self._member_list.peers if not member.is_leaving]
@@ -282,22 +280,24 @@ class Replicator:
     def _is_reachable(self, incarnation: Incarnation, backup: BackupState, now_ms: int) -> bool:
         """Return whether a backup is known to be reachable, even if it is slow.
 
-        An unreachable backup must not be removed, because that backup could still use its outdated replica to take the
-        shard over.
+        The primary may remove a backup only if it is reachable. Without `partition="majority"`, the result is always
+        True.
         """
+        # An unreachable backup would not receive `DropReplica`, and could use its outdated replica to take the shard
+        # over.
         member = self._member_list.get(incarnation)
         has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < SLOW_ACK_MS
         return has_heartbeat or self._majority.has_replied_since(incarnation, backup.ack_due_since_ms)
 
     def _candidates(self, log: ShardLog) -> list[Member]:
-        """Return the other members, ordered by how suitable they are as backups of a shard.
+        """Return the other members, with the most suitable backup for the shard first.
 
-        For the delayed queue, the oldest members come first, because they are next in line to become the leader that
-        manages this queue. For a node's own shard, members on other hosts come first, and rendezvous hashing decides
-        the rest of the order.
+        Members that are leaving, full or lagging come last. The shard of delayed jobs prefers the oldest members. A
+        node's own shard prefers members on other hosts, and uses rendezvous hashing to break ties.
         """
         members = self._member_list.peers
         if log.name == "delayed":
+            # The oldest members are next in line to become the leader, which is the primary of this shard.
             return sorted(
                 members,
                 key=lambda member: (
@@ -339,7 +339,7 @@ class Replicator:
     def _send_snapshots(self, log: ShardLog, now_ms: int) -> None:
         """Send the next snapshot chunk to each backup that is receiving a snapshot.
 
-        A small shard is sent all at once.
+        If the shard is small, send all chunks at once.
         """
         for incarnation, backup in list(log.backups.items()):
             state = backup.transfer
@@ -429,7 +429,10 @@ class Replicator:
         log.unsent_entries.clear()
 
     def restart(self, log: ShardLog) -> None:
-        """Forget the backups of a shard after this node has rejoined, so that each backup gets a new snapshot."""
+        """Clear the list of a shard's backups, so that replication starts again with new snapshots.
+
+        Call this after this node has rejoined the cluster.
+        """
         log.backups.clear()
         log.snapshots.clear()
         log.seal()
@@ -472,7 +475,10 @@ class Replicator:
         return is_reported and not self.is_closed and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
-        """Return whether a shard has enough backups, each has a complete replica, and none must be replaced."""
+        """Return whether a shard's replication is healthy.
+
+        The shard must have enough backups, each with a complete replica. No backup may be full or leaving the cluster.
+        """
         backups = log.backups
         if (
             len(backups) != min(self._wanted_count(log), log.peer_count)

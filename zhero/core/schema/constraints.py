@@ -10,22 +10,21 @@ from .payloads import NO_PARAMS
 
 @dataclass(frozen=True, slots=True)
 class LimitSpec:
-    """A cluster-wide concurrency limit or rate limit. All jobs with a limit of the same name share it.
-
-    Do not rename the fields: members compare their task definitions by a hash that includes the field names.
+    """A cluster-wide concurrency limit or rate limit. Tasks that use the same limit name share one limit.
 
     Attributes:
-        name: The name of the limit. If the limit applies to only one task, its name contains brackets and so cannot
-            collide with the name of a shared limit.
+        name: The name of the limit. The generated name of a single task's own limit contains brackets, which
+            distinguishes it from the names of shared limits.
         running: The maximum number of jobs that run at once; 0 means unlimited.
         by: The name of a task parameter. Each value of that parameter has its own limit. If empty, all jobs share one
             limit.
-        default: The encoded value to use for a job that omits the `by` argument.
-        in_order: Strict FIFO: a job that waits for a retry blocks later jobs.
+        default: The encoded value of the `by` parameter for jobs that omit this argument.
+        in_order: Whether jobs run in strict FIFO order, so that a job that waits for a retry blocks later jobs.
         starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
         burst: How many jobs may start at the same moment under the rate limit.
     """
 
+    # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
     name: str
     running: int = 0
     by: str = ""
@@ -49,20 +48,19 @@ DuplicatePolicy = Literal["keep", "replace", "again", "raise"]
 class UniqueRule:
     """A task's deduplication rule: which jobs are duplicates, and what happens to them.
 
-    Do not rename the class or its fields: members compare their task definitions by a hash that includes these names.
-
     Attributes:
         by: The names of the parameters to compare. If empty, all parameters are compared.
-        then: The action for a duplicate. "keep" returns the existing job. "replace" gives a waiting job the new
-            arguments. "again" acts like "replace", but if the existing job is running, it enqueues a second job to run
-            afterwards. "raise" refuses the new job.
-        per_ms: The period during which duplicates of a job are rejected, even if the job has succeeded. The period
-            starts when the job is enqueued. With 0, duplicates are rejected until the job finishes.
-        max_wait_ms: The longest total time for which duplicates can postpone a job by replacing it, counted from the
-            first enqueue call; 0 means no limit.
-        defaults: The encoded default values of the compared parameters that a caller may omit.
+        then: The action for a duplicate. "keep" returns the existing job. "replace" gives the new arguments to the
+            existing job if that job has not started. "again" does the same, but enqueues a follow-up job if the
+            existing job is running. "raise" refuses the new job.
+        per_ms: How long after a job was enqueued its duplicates are detected, even if the job has already succeeded. If
+            0, duplicates are detected only until the job finishes.
+        max_wait_ms: The maximum time between the first enqueue call and the job's due time. Each replacement can
+            postpone the job, but not beyond this limit. 0 means no limit.
+        defaults: The encoded default values of the compared parameters.
     """
 
+    # Do not rename the class or its fields: members compare task definitions by a hash that includes these names.
     by: tuple[str, ...] = ()
     then: DuplicatePolicy = "keep"
     per_ms: int = 0
@@ -86,14 +84,14 @@ class UniqueKey:
 
 
 class RateLimiterState(NamedTuple):
-    """The state of a limit that currently prevents jobs from starting.
+    """The time until which a limit prevents jobs from starting.
 
-    There are two possible causes. Either the rate limit has been reached, or a job has used a snooze to delay all jobs
-    that share the limit.
+    A limit blocks jobs when its rate limit has been reached. A job can also raise `Snooze` to postpone all jobs that
+    share its limit.
 
     Attributes:
         name: The name of the limit.
-        value: The value of the limit's `by` argument.
+        value: The encoded argument value that is blocked, if there is a separate limit for each value of a parameter.
         until_ms: The time at which jobs can start again, on the primary's clock.
     """
 

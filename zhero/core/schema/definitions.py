@@ -1,9 +1,10 @@
 """Task definitions, which identify the version of a task's code and decide which members can run a job.
 
-Each member advertises a definition for each of its tasks. Each job stores the definition that the task had in the
-enqueuing process. The primary compares these two definitions when it assigns the job (`MemberList.match`). A definition
-is sent and stored as one string, because it is part of every job header and is hashed on every assignment. The string
-is parsed only when the members change.
+Each member announces a definition for each of its tasks. Each job stores the task's definition from the process that
+enqueued the job. To choose a worker, the primary compares the job's definition with those of the members (see
+`MemberList.match_workers`).
+
+For speed, a definition is sent and stored as one string. The string is parsed only when the members change.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ _ANY = "**"
 
 
 class Definition(NamedTuple):
-    """A description of one version of a task's code.
+    """A description of one version of a task's code, or of the version that a job requires.
 
-    A field that has its default value is unknown. An unknown field never prevents a member from running a job.
+    A field that has its default value is treated as unknown. An unknown field never prevents a member from running a
+    job.
 
     Attributes:
-        function: The module and qualified name, as the defining process imported them.
+        function: The module name and qualified name of the task's function.
         file: The name of the source file, without its folder.
         digest: A hash of the code.
         version: The task's `version` option.
-        required: The names of the parameters without a default. In a job's definition: the arguments that the job has.
-        optional: The names of the parameters with a default. In a job's definition: the arguments that the job may
-            have.
-        takes_any: The function accepts any keyword argument.
+        required: The names of the parameters without a default. For a job, the names of the arguments that it passes.
+        optional: The names of the parameters with a default. For a job, the names of the arguments that it might pass.
+        takes_any: Whether the function accepts any keyword argument.
         has_signature: Whether `required`, `optional` and `takes_any` are known.
     """
 
@@ -44,6 +45,7 @@ class Definition(NamedTuple):
     @property
     def text(self) -> str:
         """The definition as one string, in the form that is sent and stored."""
+        # Use one string, because the definition is part of every job header and is hashed on every assignment.
         fields = [self.function, self.file, self.digest, str(self.version)]
         optional = (*self.optional, _ANY) if self.takes_any else self.optional
         signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
@@ -53,8 +55,8 @@ class Definition(NamedTuple):
     def is_same_program(self, other: Definition) -> bool:
         """Return whether two definitions seem to be versions of one task, and not unrelated tasks that share a name.
 
-        If both code hashes are known, the hashes must be equal, or the file names must be equal or unknown. Otherwise
-        the function names are compared, if both are known.
+        The check compares the code hashes and file names. If a code hash is missing, it compares the function names
+        instead. Missing information counts as a match.
         """
         if self.digest and other.digest:
             return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
@@ -76,9 +78,9 @@ class Definition(NamedTuple):
         """Return a copy of this definition that describes a call with the encoded arguments `params`.
 
         The optional parameters that occur in `params` become required, and the other optional parameters are removed.
-        The search for a parameter name can also match an argument value. Such a false match is harmless: the job only
-        prefers a member whose function has that parameter.
         """
+        # This byte search can also match an argument value. Such a false match is harmless: it only makes the job
+        # prefer a member whose function has that parameter.
         given = tuple([name for name in self.optional if _as_key(name) in params])
         return self._replace(required=self.required + given, optional=())
 
@@ -107,6 +109,9 @@ def _without_package(function: str) -> tuple[str, str]:
 
 
 def _as_key(name: str) -> bytes:
-    """Return `name` encoded as a MessagePack string, including the length prefix of a short string."""
+    """Return the bytes that represent `name` in MessagePack data, for use in a byte search.
+
+    The length prefix is included only if the name is shorter than 32 bytes.
+    """
     encoded = name.encode(errors="replace")
     return bytes([0xA0 + len(encoded)]) + encoded if len(encoded) < 32 else encoded

@@ -1,7 +1,8 @@
 """The actions that the engine asks the runtime to perform (*effects*), and the outbox that collects them.
 
-All components append to one shared `Outbox`. The engine empties the outbox after it has handled each message, call or
-timer, and returns the effects. So the runtime cannot forget to flush.
+All components of the engine append their effects to one shared `Outbox`. After the engine has handled a message, call
+or timer, it empties the outbox and returns the effects to the runtime. The runtime never needs to flush the outbox
+itself.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ class Send:
 
 @dataclass(slots=True)
 class SendToEndpoint:
-    """An effect: send a frame to a network address in order to join the cluster there.
+    """An instruction to the runtime: send a frame to a network address, for example to join a cluster.
 
-    The identity of the member at that address is not known yet. The frame may be lost.
+    The node at that address does not have to be a member. The frame may be lost.
     """
 
     endpoint: str
@@ -77,11 +78,13 @@ class Start:
 
 @dataclass(slots=True)
 class Stop:
-    """Stop a running job if possible. The runtime must still call `Engine.handle_finished` for the job.
+    """An instruction to the runtime: stop a running job if possible.
+
+    The runtime must still call `Engine.handle_finished` for the job.
 
     Attributes:
-        requeue: Whether the job is stopped because the node is shutting down, and not because it was cancelled. The
-            runtime must then report the run with `interrupted_report`.
+        requeue: True if the node is shutting down, and False if the job was cancelled. If True, the runtime must report
+            the run as interrupted (see `interrupted_report`).
     """
 
     job: JobId
@@ -136,16 +139,17 @@ and a `PeerCaller` for a call from another member.
 
 
 class Outbox:
-    """Collects, in order, the effects that the engine produces while it handles one message, call or timer.
+    """Collects the actions (*effects*) that the engine asks the runtime to perform, in order.
 
-    The outbox is emptied afterwards, which bounds its size. All jobs to start are merged into one effect, and all
-    messages to the same process are merged into one frame.
+    The engine empties the outbox after it has handled each message, call or timer. Jobs to start are combined into one
+    effect. Messages to the same process are combined into one frame.
 
     Attributes:
         pending_work: Flags that show which components of the engine have work to do. The runtime does not use them.
         listening: Whether to create routine job events, such as "queued" and "started".
-        unreliable: The messages that may be lost, by receiver. They wait here until they are packed into frames.
-        reliable: The messages that must arrive, by receiver, each with its estimated size in bytes.
+        unreliable: The unsent messages that may be lost, by receiver.
+        reliable: The unsent messages that must arrive, by receiver. Each message is paired with its estimated size in
+            bytes.
     """
 
     __slots__ = ("_effects", "_starts", "listening", "pending_work", "reliable", "unreliable")
@@ -194,7 +198,7 @@ class Outbox:
         self._effects.append(Emit(event))
 
     def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist) -> None:
-        """Add a network or journal effect."""
+        """Add an action for the runtime to perform, such as sending a frame or writing to the journal."""
         self._effects.append(effect)
 
     @property

@@ -28,7 +28,8 @@ class Put:
         due_at_ms: When the jobs are due; 0 means immediately.
         keyed: Whether the jobs have custom ids, which the shard remembers after the jobs finish.
         more: Whether more log entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
-        log_id: The log in which the jobs were enqueued. `ShardLog.append` sets it. zhero 0.2.0 sends none.
+        log_id: The id of the log to which this entry was first appended. `ShardLog.append` sets this field. It is 0 in
+            entries from zhero 0.2.0.
     """
 
     header: Header
@@ -52,8 +53,8 @@ class Assigned:
     """A log entry: jobs were assigned to a worker, and the attempt number of each job increases.
 
     Attributes:
-        limiter_states: The states of the rate limits that allow jobs to start only at long intervals. A new primary
-            needs these states to keep the same rate.
+        limiter_states: The new states of the jobs' rate limiters, which let a new primary keep the same rate after a
+            failover. Only limiters with a long interval between jobs are included.
     """
 
     jobs: list[JobId]
@@ -93,7 +94,7 @@ class Orphaned:
 
 @dataclass(slots=True)
 class Adopted:
-    """A log entry: `worker` already has these jobs, because a former primary assigned them.
+    """A log entry: the shard's new primary records that a former primary assigned these jobs to `worker`.
 
     `attempts[i]` is the attempt number of `jobs[i]`.
     """
@@ -117,9 +118,9 @@ class RetryAt:
     """A log entry: an attempt of the job has finished, and the job runs again at `due_at_ms`.
 
     Attributes:
-        uses_retry: The run counts against the job's `retries`.
-        limiter_states: The new states of the job's limits, if the job used a snooze to delay all jobs that share those
-            limits.
+        uses_retry: Whether the attempt counts towards the job's maximum number of retries.
+        limiter_states: The times until which the job's limits block other jobs. This is set only if the job raised
+            `Snooze` to postpone all jobs that share its limits.
     """
 
     job: JobId
@@ -150,16 +151,18 @@ class CancelRequested:
 
 @dataclass(slots=True)
 class Revived:
-    """An operator retried a dead letter. The job's retry count starts again from zero.
+    """A log entry: an operator retried a dead letter. The job's retry count starts again from zero.
 
     Attributes:
-        target: The member that must run the job instead, if the job is part of a broadcast and its member is gone.
-        log_id: As in `Put`. A retried job gets a new origin, so that a shard which has deleted its dead letter does not
-            take the job for finished.
+        target: The new member that must run the job, or None. This is set for a job of a broadcast whose original
+            member is gone.
+        log_id: The id of the log to which this entry was first appended.
     """
 
     job: JobId
     target: Incarnation | None = None
+    # The retried job counts as newly enqueued in this log. Otherwise, a shard that has deleted the dead letter would
+    # treat the job as finished in a merge.
     log_id: int = 0
 
 
@@ -172,10 +175,12 @@ class DeadLetterRemoved:
 
 @dataclass(slots=True)
 class Replaced:
-    """A waiting job got new arguments and a new due time. A `due_at_ms` of 0 means immediately.
+    """A log entry: a waiting job got new arguments and a new due time.
 
     Attributes:
-        version: In a merge, the version that the arguments have in the other shard. None for a new replacement.
+        due_at_ms: When the job is due; 0 means immediately.
+        version: The version of the new arguments, if they were copied from another shard during a merge. None if a
+            caller supplied them.
     """
 
     job: JobId
@@ -247,11 +252,11 @@ class ScheduleAdvanced:
 class Imported:
     """A log entry: a chunk of another primary's shard was merged into this shard.
 
-    The chunk contains only unfinished jobs that were not in this shard yet.
+    The chunk contains no unfinished job that this shard already had.
 
     Attributes:
-        source: The shard that the chunk comes from. From now on, this shard issues higher fencing tokens than `source`
-            did.
+        source: The id of the shard that the chunk comes from. After this entry, new fencing tokens are higher than all
+            tokens that the source shard issued.
     """
 
     source: ShardId

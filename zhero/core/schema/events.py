@@ -93,11 +93,11 @@ class TaskScheduled:
 
 @dataclass(slots=True)
 class TaskPaused:
-    """The jobs of a task are paused, or were resumed.
+    """An event: the jobs of a task were paused or resumed.
 
     Attributes:
-        where: Encoded arguments. Only jobs with these values are affected.
-        since_ms: The time since the jobs were paused or resumed.
+        where: The encoded argument values that select the affected jobs.
+        since_ms: How long ago the jobs were paused or resumed.
         ends_in_ms: The time until the jobs resume automatically; 0 if they stay paused until a user resumes them.
         is_lifted: Whether the jobs were resumed.
     """
@@ -111,7 +111,7 @@ class TaskPaused:
 
 @dataclass(slots=True)
 class OccurrenceSkipped:
-    """A cron task skipped the occurrence that was scheduled for `scheduled_at_ms`, in ms since the epoch."""
+    """An event: a scheduled run of a cron task was skipped. `scheduled_at_ms` is its time, in ms since the epoch."""
 
     task: str
     scheduled_at_ms: int
@@ -272,7 +272,7 @@ class PeerLagging:
 
 @dataclass(slots=True)
 class Joined:
-    """An event: this node has joined the cluster. `others` is the number of other members that this node knows."""
+    """An event: this node has joined the cluster. `others` is the number of other nodes in its member list."""
 
     join_number: int
     others: int

@@ -1,7 +1,7 @@
-"""Membership messages: heartbeats, failure detection, member updates and task tables.
+"""Membership messages: heartbeats, failure detection, member updates and lists of tasks.
 
-A task table lists the tasks that a member can run. The loss of any other message in this module is harmless, because
-these messages are sent repeatedly or soon become outdated.
+`GetTaskTable` and `TaskTable` are delivered reliably. All other messages in this module may be lost. Such a loss is
+harmless, because the message is either sent again or soon becomes outdated.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Heartbeat:
 class Ping:
     """A message that checks whether the receiver is alive.
 
-    The receiver replies with `Pong` if it knows the sender as a member.
+    The receiver replies with `Pong` if the sender is in the receiver's member list.
     """
 
     ref: int
@@ -101,7 +101,10 @@ class IndirectProbe:
 
 @dataclass(slots=True)
 class IndirectProbeResult:
-    """Reply to `IndirectProbe`. `refused` is true if the connection was refused and `target` has sent nothing since."""
+    """Reply to `IndirectProbe`, with the result of the sender's attempt to connect to `target`.
+
+    `refused` is true if `target` refused the connection and sent no message during the check.
+    """
 
     ref: int
     target: Incarnation
