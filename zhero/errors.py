@@ -46,9 +46,9 @@ class NodeError(ZheroError):
 
 
 class NotBound(NodeError):
-    """A job cannot be enqueued because it is unclear which node to use: this process runs none, or several.
+    """A job cannot be enqueued because zhero cannot choose a node: this process runs either no node or several nodes.
 
-    Start a node, or choose one with `Task.on`.
+    If there is no node, start one. If there are several, choose one with `Task.on`.
     """
 
 
@@ -102,8 +102,8 @@ class AlreadyQueued(ClusterError):
 class NotAccepted(ClusterError):
     """The job was stored, but was not replicated to its backups within `accept_timeout`.
 
-    The job has not been refused. Unless it is cancelled, it starts as soon as it is replicated, so enqueueing it again
-    may run it twice. To retry safely, give the job an id with `options(id=...)`.
+    The job still exists, and starts as soon as it is replicated, unless you cancel it. If you enqueue the job again, it
+    might therefore run twice. To retry safely, give the job an id with `options(id=...)`.
 
     Attributes:
         job_id: The id of the job, with which you can wait for it or cancel it. For a batch, the id of the first job.
@@ -130,7 +130,7 @@ class NoMajority(ClusterError):
 
 
 class JobNotFound(ClusterError):
-    """No node knows the job. Either it never existed, or it has finished and its result has expired."""
+    """No node has a job with the given id. Either the job never existed, or it finished and its result has expired."""
 
 
 class JobFailed(ZheroError):
@@ -162,10 +162,12 @@ class JobDiscarded(JobFailed):
 
 
 class JobLost(JobFailed):
-    """The job's outcome is unknown, and it will not run again.
+    """The job's outcome is unknown, and the job will not run again.
 
-    This happens when a node dies while it may be running a job with `delivery="at_most_once"`, or when a node is lost
-    before it has finished running a broadcast job (`scope="all"`), which every node must run.
+    This error has two causes:
+
+    - A node died, and might have been running a job with `delivery="at_most_once"`.
+    - A node was lost before it had finished its run of a broadcast job (`scope="all"`).
     """
 
 

@@ -54,16 +54,15 @@ POLL_S = 0.5
 RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
+# The folders matter because a virtual environment can be inside the project's folder.
 INSTALL_FOLDERS = {"site-packages", "dist-packages"}
-"""The names of folders that hold installed packages.
-
-Their contents are not the project's own code, even if the virtual environment is inside the project.
-"""
+"""The names of the folders that hold installed packages. Modules in these folders never count as project code."""
+# The public way to use this stack is `Depends(scope="function")`. But with that scope, FastAPI would reject every
+# dependency with `yield` that uses `BackgroundTasks`.
 _ROUTE_EXIT_STACK = "fastapi_function_astack"
-"""The private key of the ASGI scope dict that holds FastAPI's `AsyncExitStack` for the current route.
+"""The key under which FastAPI stores the current route's `AsyncExitStack` in the ASGI scope dict.
 
-FastAPI closes this stack after the route returns, for `Depends(scope="function")`. This module uses the key directly,
-because declaring that scope would make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`.
+FastAPI closes this stack after the route returns. The key is not part of FastAPI's public API.
 """
 
 
@@ -139,8 +138,8 @@ class _BackgroundJobs:
         """Run a function or a task in the background, as a job that is not lost if this server process exits.
 
         Raises:
-            TaskInvalid: the function cannot be a task.
-            ParamsInvalid: other processes cannot import the function, or its arguments cannot be sent.
+            TaskInvalid: zhero cannot create a task from the function.
+            ParamsInvalid: Other processes cannot import the function, or its arguments cannot be encoded.
         """
         target = func if isinstance(func, Task) else _function_to_task(func)
         params = internals(target).params_of(args, kwargs)
@@ -153,7 +152,7 @@ class _BackgroundJobs:
             job.enqueue_soon()
 
     def take_jobs(self) -> list[PreparedJob]:
-        """Return the jobs that have been added so far. Jobs that are added after this call are enqueued immediately."""
+        """Remove and return the jobs that `add_task` has collected. Later jobs are enqueued immediately instead."""
         jobs, self._jobs, self._is_collecting = self._jobs, [], False
         return jobs
 
@@ -178,7 +177,7 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJo
 
 
 BackgroundTasks = Annotated[_BackgroundJobs, Depends(_background)]
-"""A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive the worker.
+"""A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive a process crash.
 
 `add_task(func, *args, **kwargs)` accepts a task, or a function defined in one of the application's modules. The jobs
 are enqueued after the route returns and before the response is sent. If the cluster cannot accept a job, the response
@@ -211,7 +210,7 @@ def _function_to_task(function: Callable[..., Any]) -> Task:
 
 
 def _resolve(function: FunctionType) -> object:
-    """Return the object that the function's module and qualified name refer to, or None."""
+    """Look up the function's qualified name in its module, and return the object found there, or None."""
     try:
         return attrgetter(function.__qualname__)(sys.modules.get(function.__module__))
     except AttributeError:
@@ -236,7 +235,7 @@ def _import_task(name: str) -> Task:
     """Import a function by its name ("module:qualified_name"), and return the function wrapped in a task.
 
     Raises:
-        ParamsInvalid: `add_task` would not have accepted this function.
+        ParamsInvalid: The name does not refer to a function in the application's own modules.
     """
     module, _, path = name.partition(":")
     function = attrgetter(path)(import_module(module)) if _is_project_module(module) else None
@@ -313,7 +312,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
 
 
 async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
-    """Return a job's state, without its arguments and errors, which may be confidential."""
+    """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
     try:
         job = await node.job(job_id)
         return {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}

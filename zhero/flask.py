@@ -107,8 +107,8 @@ class Zhero:
 class _FlaskNode(Node):
     """The node of a Flask application.
 
-    In a `flask` command-line command, this object acts as a client of the nodes that are already running. It acts as a
-    node only if the command starts it explicitly.
+    Inside a `flask` CLI command, this node is normally not started. It then forwards its calls, as a client, to the
+    nodes that are already running.
     """
 
     def __init__(self, tasks: Any, **options: Any) -> None:

@@ -1,7 +1,7 @@
 """The operations that nodes and clients share: enqueueing, waiting for results, and inspecting the cluster.
 
 `Hub` sends each operation to the cluster as a request, and converts the reply to a public object such as `JobView`.
-`Node` and `Client` inherit from it and add only the transport (`Channel`), so their APIs cannot diverge.
+`Node` and `Client` both inherit these operations from `Hub`. They differ in how they send a request (see `Channel`).
 """
 
 from __future__ import annotations
@@ -147,9 +147,9 @@ class Hub(ScheduleApi):
         return await self._enqueue(task, batch, self._default_options(task))
 
     def _default_options(self, task: str | Task) -> JobOptions:
-        """Return the default job options of a task.
+        """Return the default job options of a task, which is given as a `Task` or by its name.
 
-        If `task` is a name, use the task with that name in this process, if there is one.
+        If this process has no task with the given name, return empty options.
         """
         if isinstance(task, Task):
             return internals(task).job_options
@@ -493,11 +493,9 @@ class Hub(ScheduleApi):
     # --- private ------------------------------------------------------------------------------------------------------
 
     async def _with_job_id(self, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
-        """Convert a job id from the user to the internal id, and return the result of `operation` for that job.
+        """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
 
-        A job id is either generated (32 hexadecimal digits) or chosen by the application. A chosen id can also consist
-        of 32 hexadecimal digits. So if `operation` finds no job with the generated id, or returns False, this method
-        also looks the id up as a chosen id.
+        `job_id` can be an id that zhero generated, or an id that the application chose.
         """
         if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
@@ -511,6 +509,8 @@ class Hub(ScheduleApi):
             else:
                 if result is not False:
                     return result
+        # An id that the application chose can look like a generated id (32 hexadecimal digits). So if `operation` found
+        # no job or returned False above, also try `job_id` as a chosen id.
         keyed_job = await self._find_by_key(job_id)
         if keyed_job is not None:
             try:
@@ -519,8 +519,8 @@ class Hub(ScheduleApi):
                 raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
         if job is None or not_found is not None:
             raise not_found or JobNotFound(
-                f"job {job_id!r} is not known: no job has that id, or the job finished and its id has expired "
-                "(id_ttl); generated ids have 32 hexadecimal digits"
+                f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
+                "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
             )
         return cast("R", False)
 
@@ -554,12 +554,12 @@ class Hub(ScheduleApi):
         return views
 
     async def _build_views(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
-        """Convert each job in `infos` to a `JobView`, and add it to `views`. Let other coroutines run at intervals.
+        """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
 
-        This method empties `infos` gradually, because freeing a million objects at once would also block the event
-        loop.
+        This method pauses regularly to let other coroutines run.
         """
         names: dict[Incarnation, str] | None = None
+        # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
         infos.reverse()
         while infos:
             info = infos.pop()
@@ -603,5 +603,5 @@ def _parse_cursor(more: str) -> SortKey:
     at_ms, _, digits = str(more).partition(".")
     job = parse_job_id(digits)
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
-        raise ParamsInvalid(f"after={more!r}: expected the `more` value of the previous page")
+        raise ParamsInvalid(f"after={more!r}: not a valid cursor; pass the `more` attribute of the previous page")
     return int(at_ms), job

@@ -63,7 +63,7 @@ from .views.models import MemberView
 F = TypeVar("F", bound=Callable[..., Any])
 
 MEMBERS_TIMEOUT_S = 10.0
-"""How long `Node.members`, called from another thread, waits for the node's event loop."""
+"""The timeout for a call of `Node.members` from another thread, which must wait for the node's event loop."""
 
 COLOURS = ("black", "red", "green", "yellow", "blue", "magenta", "cyan", "white", "grey", "gray", "bold")
 """The colour names that `Node.log` accepts instead of a severity."""
@@ -422,11 +422,8 @@ class Node(Hub):
         return driver
 
     async def _stop_if_reloader(self) -> None:
-        """Stop the node if this process turns out to be the auto-reloader of a development server.
-
-        That happens with Flask's `app.run(debug=True)`. The parent then only watches files, and a child process serves
-        the requests.
-        """
+        """Stop the node if this process turns out to be the auto-reloader of a development server."""
+        # With Flask's `app.run(debug=True)`, this process only watches files, and a child process serves the requests.
         if await wait_for_reloader():
             self._log.info(
                 "· node stopping node=%s: this process is now a reloader that only watches files, and its child "
@@ -540,10 +537,8 @@ class Node(Hub):
         return self._lifecycle.stop(limit_s)
 
     def _on_fork(self) -> None:
-        """In a forked child process, close the sockets and file locks that were inherited from the parent's node.
-
-        Otherwise they would stay open after the parent has exited.
-        """
+        """In a forked child process, close the sockets and file locks that were inherited from the parent's node."""
+        # Otherwise the child would keep the parent's ports and data directory in use after the parent has exited.
         if self._driver is not None:
             self._driver.close_in_child()
         if self._data_directory is not None:
@@ -632,10 +627,10 @@ class Node(Hub):
             driver.update_listening()
 
     def _handle_event(self, engine_event: EngineEvent) -> None:
-        """Publish an engine event to the subscribers of `events`. This method runs on the node's event loop.
+        """Handle an event from the engine, on the node's event loop.
 
-        Also stop the node after a fatal error. If a member has died or left, look for a journal that it has left
-        behind.
+        Publish the event to the subscribers of `events`. If the event is a fatal error, stop the node. If the event
+        reports that a member has died or left, request a scan for that member's journal.
         """
         if self._events:
             event = to_public_event(engine_event)
@@ -677,13 +672,19 @@ class Node(Hub):
         return driver
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return a context manager that releases the current job's worker slot while that job awaits another job."""
+        """Return an async context manager for a job to use while it waits for another job.
+
+        Inside the context, the waiting job does not count against the node's `workers` limit.
+        """
         driver = self._running()
         is_on_node_loop = asyncio.get_running_loop() is driver.loop
         return driver.waiting() if is_on_node_loop else contextlib.nullcontext()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that releases the current job's worker slot while it blocks on another job."""
+        """Return a context manager for a job to use while it blocks its thread to wait for another job.
+
+        Inside the context, the waiting job does not count against the node's `workers` limit.
+        """
         return self._running().waiting_sync()
 
 
@@ -704,10 +705,10 @@ async def run_action(api: Node, action: str, **params: Any) -> Any:
 
 @task(name=WORKFLOW_TASK, description="wait for the steps of a workflow")
 async def run_flow(flow: str) -> None:
-    """Provide a placeholder function for the job that represents a whole workflow.
+    """Postpone the current job by an hour. This task is a placeholder whose job represents a whole workflow.
 
-    The cluster normally finishes that job when the workflow's steps have finished, without running this function. If
-    the function does run, it postpones the job by an hour.
+    Normally this function never runs, because the cluster itself marks the job as finished after the workflow's last
+    step.
     """
     raise Snooze(run_in=3600)
 
@@ -720,6 +721,9 @@ async def run_flow(flow: str) -> None:
     retries=10**9,  # an error must not end the schedule
 )
 async def run_plan(api: Node, order: dict[str, Any]) -> None:
-    """Enqueue the job that is now due for a schedule that `node.plan` created, and store the next due time."""
+    """Process one due time of a schedule that was created with `node.plan`.
+
+    Enqueue a job of the scheduled task, and store the schedule's next due time.
+    """
     running = RUNNING.get()
     await api.follow_plan(RuntimeSchedule.from_params({"order": order}), running.run.job)

@@ -174,11 +174,9 @@ def _set_error(span: trace.Span, kind: type[BaseException], message: str) -> str
 
 
 def _parent_and_links(job: Context) -> tuple[contexts.Context, tuple[trace.Link, ...]]:
-    """Return the parent context and the links for a job's `process` span.
-
-    The context comes only from the job's headers. It is never the context that was active when the node started.
-    """
+    """Return the parent trace context and the span links for the span that records one run of a job."""
     headers = job.headers
+    # Use only the job's headers. The active context is the one in which the node started, and is unrelated to the job.
     sent = propagate.extract(headers, contexts.Context())
     producer = trace.get_current_span(sent).get_span_context()
     if not producer.is_valid:

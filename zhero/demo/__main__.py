@@ -38,7 +38,10 @@ from .screen import DemoScreen, choose_screen
 
 SUCCEEDED, FAILED, INTERRUPTED, TERMINATED = 0, 1, 130, 143
 FILES_COUNT, FILES_MIN_COUNT = 1_200, 12
-"""The default and the minimum number of files to analyze. The default takes half a minute on a small machine."""
+"""The default and the minimum number of files to analyze.
+
+With the default, the demo takes half a minute on a small machine.
+"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -107,7 +110,7 @@ def _run_demo(options: argparse.Namespace, folder: Path, screen: DemoScreen) -> 
     if not paths:
         raise FileNotFoundError(f"no standard library source files found in {root}")
     screen.print_line(
-        f"{len(paths)} files of Python {platform.python_version()} in {root}; 3 nodes, {WORKERS} workers each"
+        f"{len(paths)} source files of Python {platform.python_version()} in {root}; 3 nodes, {WORKERS} workers each"
     )
     outcome = asyncio.run(run_on_three_nodes(DemoInput(root, paths, folder), screen))
     # Collect the event loop's garbage now. If a collection ran during the plain loop, Python could swallow a Ctrl-C.
@@ -155,7 +158,7 @@ def _show_run(outcome: DemoOutcome, evaluation: DemoEvaluation, loop_s: float, s
     screen.print_line(f"runs: {shared}")
     for interruption in evaluation.interrupted:
         screen.print_line(interruption.description)
-    screen.print_line(f"repeated: {evaluation.repeated} runs in addition to one per file")
+    screen.print_line(f"repeated: {evaluation.repeated} extra runs of file analysis jobs")
     screen.print_line(describe_periodic_runs(outcome.entries))
     delayed_run = find_delayed_run(outcome.entries)
     if delayed_run is not None:
@@ -164,7 +167,8 @@ def _show_run(outcome: DemoOutcome, evaluation: DemoEvaluation, loop_s: float, s
             "was due"
         )
     screen.print_line(
-        f"cluster: {outcome.duration_s:.1f} s, including two kills and recovery; plain loop: {loop_s:.1f} s"
+        f"the cluster took {outcome.duration_s:.1f} s, including recovery from two killed nodes; "
+        f"a simple loop without zhero took {loop_s:.1f} s"
     )
 
 

@@ -25,9 +25,9 @@ from typing import TypedDict
 
 SOURCES_MAX_COUNT = 1_800
 MOST_BRANCHING_COUNT = 10
-"""The number of functions in the list of the functions with the most branches.
+"""The length of the demo's ranking of functions by their number of branches.
 
-The result for each file contains this many functions too, so that the merged list is exact.
+Each file has its own ranking of this length, because all the top functions could be in one file.
 """
 
 SKIPPED_FOLDERS = frozenset(("site-packages", "dist-packages", "__pycache__"))

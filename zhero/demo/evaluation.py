@@ -1,12 +1,14 @@
-"""Evaluates the demo by comparing the accepted jobs, their results, the log of job runs, and reference results.
+"""Evaluation of the demo: check that no job was lost or needlessly repeated, and that all results are correct.
 
-The reference results come from the *plain loop*, which analyzes the same files without zhero.
+The correct results, called *reference results*, come from a `for` loop that analyzes the same files without zhero. The
+evaluation reports these values:
 
-- *done*: Accepted jobs that returned a result.
-- *lost*: Accepted jobs that returned no result, for any reason.
-- *repeated*: Runs beyond the first for each file. Delivery is at least once, so killing a node may repeat the jobs that
-  it was running, or had finished but not yet reported. No other job may be repeated.
+- *done*: The number of accepted jobs that returned a result.
+- *lost*: The number of accepted jobs that returned no result, for any reason.
+- *repeated*: The number of extra runs, not counting the first run for each file.
 - *equal*: Whether the cluster's results match the reference results exactly, with no result missing or extra.
+
+A job is allowed to run again only if its node was killed before the node had reported the job's result.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from .analysis import FileCounts
 from .run_log import DELAYED, PERIODIC, STARTED, LoggedRun, RunLogEntry, collect_runs
 
 NAMED_MAX_COUNT = 5
-"""The maximum number of files that a problem message names."""
+"""The maximum number of file names that one error message of the demo lists."""
 DELAYED_JOB_LABEL = "the delayed job"
 """The name of the demo's delayed job in messages. All other jobs are named after the file that they analyze."""
 
@@ -51,9 +53,12 @@ class KillImpact:
 
     @property
     def description(self) -> str:
-        """A one-line description for the user."""
-        after = "none ran again" if self.elsewhere_s is None else f"first rerun after {self.elsewhere_s:.2f} s"
-        return f"{self.node} was killed with {self.running} jobs running and {self.unreported} unreported: {after}"
+        """A line of text that says how many jobs the kill interrupted, and how soon the first of them ran again."""
+        after = "none ran again" if self.elsewhere_s is None else f"the first ran again {self.elsewhere_s:.2f} s later"
+        return (
+            f"{self.node} was killed with {self.running} jobs running and {self.unreported} finished but not yet "
+            f"reported: {after}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +90,9 @@ class DemoEvaluation:
 
     @property
     def counts_line(self) -> str:
-        """The output line that gives the job counts in a format for scripts. It is the demo's second-to-last line.
-
-        `running` and `untold` (finished but unreported) are summed over all killed nodes. Their sum is an upper bound
-        for `repeated`.
-        """
+        """The demo's second-to-last output line, which gives the job counts as `key=value` pairs for scripts."""
+        # Sum over all killed nodes. `running` plus `untold` (finished but not reported) is an upper bound for
+        # `repeated`.
         running, unreported = (
             sum(item.running for item in self.interrupted),
             sum(item.unreported for item in self.interrupted),
@@ -148,11 +151,17 @@ def evaluate(
     different = sorted(path for path in {*results, *reference} if results.get(path) != reference.get(path))
     checks = (
         ("jobs were accepted but returned no result", lost),
-        ("files have results that differ from the plain loop", different),
+        ("files have results that differ from the results computed without zhero", different),
         # Without this check, a run log that was never written would look like a run without repeats.
-        ("results have no run in the run log", [path for path in results if path not in ran_on]),
-        ("files were analyzed without an accepted job", sorted({*ran_on} - {*accepted})),
-        ("files were analyzed again although their node was not killed", _find_unexplained_repeats(ran_on, killed)),
+        (
+            "files have a result, but no job recorded that it analyzed them",
+            [path for path in results if path not in ran_on],
+        ),
+        ("files were analyzed although the cluster accepted no job for them", sorted({*ran_on} - {*accepted})),
+        (
+            "files were analyzed again although the node that first analyzed them was not killed",
+            _find_unexplained_repeats(ran_on, killed),
+        ),
     )
     return DemoEvaluation(
         jobs=len(accepted) + 1,
@@ -188,7 +197,7 @@ def describe_periodic_runs(entries: Sequence[RunLogEntry]) -> str:
         return "the periodic task never ran"
     twice = len(occurrences) - len({item.detail for item in occurrences})
     gap_s = max((b.at_s - a.at_s for a, b in pairwise(occurrences)), default=0.0)
-    return f"{len(occurrences)} runs of the periodic task, {twice} repeated, longest gap {gap_s:.1f} s"
+    return f"the periodic task ran {len(occurrences)} times ({twice} duplicates), at most {gap_s:.1f} s apart"
 
 
 def find_delayed_run(entries: Sequence[RunLogEntry]) -> tuple[str, float] | None:

@@ -1,17 +1,15 @@
 """The demo's script: start three nodes, kill two of them while they work, and fetch the results.
 
 The demo program is not a cluster member. It starts and kills processes, and uses a `zhero.Client` to query members and
-results. It keeps only job ids and timestamps, so every result has to come from the cluster.
+results. It keeps only job ids and timestamps, so every result has to come from the cluster. The script has five steps:
 
-    at the start               start web-1 to web-3; web-1 enqueues two thirds of the files
-    25 % finished              kill web-1, the primary of all jobs; start web-4
-    cluster healthy again      the owner of the delayed queue (the elected leader) enqueues the last third
-    60 % finished              enqueue a delayed job; kill the owner; start web-5
-    all finished               fetch each result by its job id
+- Start the nodes web-1 to web-3. web-1 enqueues the jobs for two thirds of the files.
+- When 25 % of the files are finished, kill web-1, which is the primary of all jobs. Start web-4.
+- When the cluster has recovered, the elected leader enqueues the remaining jobs.
+- When 60 % of the files are finished, enqueue a delayed job. Kill the leader, and start web-5.
+- When all files are finished, fetch each result by its job id.
 
-The owner enqueues the last third so that it still has unfinished jobs when it is killed, however fast the machine is.
-
-The script never waits without a timeout. After a timeout it records a problem for the evaluation and continues.
+Every wait has a timeout. After a timeout, the script records a problem for the evaluation and continues.
 """
 
 from __future__ import annotations
@@ -46,24 +44,30 @@ FIRST_SHARE = 2 / 3
 FIRST_KILL, SECOND_KILL = 0.25, 0.6
 """The fractions of the files that must be finished before the demo kills its first node and its second node."""
 DELAY_S = 4.0
-"""The delay of the demo's delayed job. The job is due after the elected leader has been killed and replaced."""
+"""The delay of the demo's delayed job, in seconds.
+
+The demo kills the elected leader during this delay, to show that the job survives.
+"""
 
 START_S = 40.0
+"""The timeout for the first three nodes to start and form a cluster."""
 RECOVERY_S = 40.0
+"""The timeout for the cluster to recover after a node is killed."""
 STALL_S = 20.0
+"""How long the demo waits for the next file to be analyzed before it reports a problem."""
 RESULTS_S = 60.0
-"""The timeout for fetching all results.
-
-The three timeouts above are for the first nodes to start, for the cluster to recover after a node is killed, and for
-the next file to finish.
-"""
+"""The timeout for fetching the results of all jobs."""
 BUSY_S = 2.0
-"""How long the demo waits for a node to start a job before it kills that node anyway."""
+"""How long the demo waits for a node to start a job, so that killing the node interrupts a job.
+
+After this time, the demo kills the node even if the node is idle.
+"""
 FRESH_S = 0.01
 POLL_EVERY_S = 0.15
 READ_EVERY_S, WATCH_EVERY_S = 0.02, 0.002
+# The demo's other jobs are only rarely in these queues.
 FILE_QUEUES: tuple[QueueName, ...] = ("global", "local", "processing")
-"""The queues that hold the file analysis jobs. The demo's other jobs are only rarely in these queues."""
+"""The queues in which the demo counts unfinished file analysis jobs."""
 HEALTHY_POLLS_COUNT = 3
 """The number of consecutive status queries that must find the cluster healthy before the demo continues."""
 CONCURRENT_REQUESTS_COUNT = 64
@@ -153,12 +157,14 @@ class DemoMonitor:
         self._since_s = time.monotonic()
 
     def _choose_node(self) -> DemoNodeProcess:
-        """Choose a node to query. Avoid the nodes that will be killed next, because they might never reply.
+        """Return a running node from which to fetch the cluster status. Prefer a node that the demo is not about to
+        kill.
 
         Raises:
             ChildProcessError: No node is ready.
         """
         owner = None if self.view is None else self.view.owner
+        # A node that is killed during a query never replies.
         next_victims = {FIRST_NAMES[0], None if owner is None else owner.name}
         nodes = [item for item in self._nodes.running.values() if item.endpoint.done()]
         if not nodes:
@@ -222,9 +228,7 @@ class DemoMonitor:
         return True
 
     async def wait_until_healthy(self, within_s: float) -> bool:
-        """Wait until every running node is a member, and every job has a primary and all its replicas.
-
-        The status field `degraded` alone does not show this, because it ignores jobs that no node has taken over yet.
+        """Wait until every running node has joined the cluster, and every job has a primary and all its replicas.
 
         Returns:
             False on timeout.
@@ -242,6 +246,7 @@ class DemoMonitor:
 
     def _is_healthy(self) -> bool:
         view = self.view
+        # `degraded` alone is not enough, because it ignores the jobs of a dead primary that no node has taken over yet.
         if view is None or view.silent or view.degraded or view.owner is None:
             return False
         # The status is older than the run log, so the queues must hold at least the files that the log shows as
@@ -287,6 +292,8 @@ class DemoScript:
         await self._start("web-4")
         await self._wait_for_recovery(FIRST_NAMES[0])
         owner = self._owner()
+        # Enqueue the last third only now, so that the leader still has unfinished jobs when it is killed, however fast
+        # the machine is.
         await self._enqueue(owner, self._input.paths[middle:])
         await self._wait_for_progress(SECOND_KILL)
         delayed_id = await self._enqueue_delayed()
@@ -306,7 +313,7 @@ class DemoScript:
                 await node.endpoint
         if not await self._monitor.wait_until_healthy(START_S):
             raise TimeoutError(f"{len(FIRST_NAMES)} nodes did not form a cluster within {START_S:.0f} s")
-        self._screen.print_line(f"· {', '.join(FIRST_NAMES)} formed a cluster; {self._owner()} owns the delayed queue")
+        self._screen.print_line(f"· {', '.join(FIRST_NAMES)} formed a cluster; {self._owner()} is the elected leader")
 
     async def _start(self, name: str) -> DemoNodeProcess:
         self._screen.print_line(f"· starting {name}")
@@ -326,13 +333,14 @@ class DemoScript:
         self._screen.print_line(f"! killed {name} after {len(self._monitor.finished)} files")
 
     async def _wait_for_progress(self, fraction: float) -> None:
-        """Wait until a fraction of the files has finished, or until progress stalls."""
+        """Wait until the given fraction of the files has been analyzed. Give up if no file finishes for `STALL_S`."""
         finished, count = self._monitor.finished, fraction * len(self._input.paths)
         while len(finished) < count:
             before = len(finished)
             if not await self._monitor.wait_until(lambda: len(finished) > before, STALL_S):  # noqa: B023  # awaited here
                 self._report_problem(
-                    f"no file has finished for {STALL_S:.0f} s: {self._monitor.snapshot().format_line()}"
+                    f"no file analysis has finished for {STALL_S:.0f} s; "
+                    f"status: {self._monitor.snapshot().format_line()}"
                 )
                 return
 
@@ -341,7 +349,7 @@ class DemoScript:
         if await self._monitor.wait_until_healthy(RECOVERY_S):
             elapsed_s = time.monotonic() - since_s
             self._screen.print_line(
-                f"· recovered in {elapsed_s:.1f} s: 3 members, fully replicated, owner {self._owner()}"
+                f"· recovered in {elapsed_s:.1f} s: 3 members, all jobs replicated, the leader is {self._owner()}"
             )
         else:
             self._report_problem(

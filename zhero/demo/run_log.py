@@ -1,11 +1,10 @@
 """The run log: an append-only file that records which task ran on which node, and when.
 
-A run appends one line when it starts and one when it ends, each with a single write. Any number of processes can
-therefore share the file, and a run is recorded even if its process is killed. Timestamps come from the monotonic clock,
+A job appends one line when it starts and another line when it ends. Each line is a single unbuffered write. Lines from
+different processes therefore never mix, and a killed process loses no line. Timestamps come from the monotonic clock,
 which all processes on a machine share.
 
-Tasks find the file and their node's name in two environment variables, which child processes inherit from the node. If
-the variables are not set, nothing is recorded.
+Two environment variables hold the path of the file and the name of the node. If they are not set, nothing is recorded.
 """
 
 from __future__ import annotations
@@ -20,7 +19,11 @@ RUN_LOG_VARIABLE, NODE_VARIABLE = "DEMO_RECORD", "DEMO_NODE"
 """The environment variables that hold the path of the run log and the name of the node."""
 
 STARTED, FINISHED, PERIODIC, DELAYED = "began", "ended", "round", "rang"
-"""The kinds of entry: an analysis started, an analysis finished, the periodic task ran, the delayed job ran."""
+"""The kinds of entry in the demo's log of job runs.
+
+In order, they record that a file analysis started, that a file analysis finished, that the periodic task ran, and that
+the delayed job ran.
+"""
 
 
 class RunLogEntry(NamedTuple):

@@ -55,7 +55,7 @@ class DemoSnapshot:
     def format_queues(self) -> str:
         """Format the queue sizes, the number of under-replicated jobs and the members that did not reply."""
         if self.view is None:
-            return "waiting for the first status"
+            return "waiting for the cluster to report its status"
         parts = [f"{name} {count}" for name, count in self.view.queues.items()]
         parts.append(f"under-replicated {self.view.degraded}")
         if self.view.silent:

@@ -1,9 +1,4 @@
-"""The demo's tasks: an ordinary task, a periodic task, a delayed task and a broadcast.
-
-`analyse` runs in child processes because parsing holds the GIL, so threads would share one core. It receives paths
-rather than file contents, because the nodes can read the files themselves. Results are kept until the demo ends, even
-if nodes are killed.
-"""
+"""The demo's tasks: an ordinary task, a periodic task, a delayed task, and a broadcast task that runs on every node."""
 
 from __future__ import annotations
 
@@ -18,7 +13,7 @@ from .analysis import FileCounts, analyse_file
 from .run_log import DELAYED, FINISHED, PERIODIC, STARTED, append_entry
 
 RESULT_TTL_S = 900.0
-"""How long job results are kept. This is longer than the demo can take."""
+"""How long the cluster keeps job results, even if nodes are killed. This time is longer than any run of the demo."""
 PERIOD_MS = 1000
 
 
@@ -30,6 +25,8 @@ class DemoMemberInfo(TypedDict):
     system: str
 
 
+# Use child processes, because parsing holds the GIL and threads would share one core. Pass a path instead of the file's
+# contents, because every node can read the file.
 @zhero.task(description="analyze one source file", executor="process", result_ttl=RESULT_TTL_S, announce=False)
 def analyse(root: str, path: str) -> FileCounts:
     """Analyze the file at `path`, which is relative to `root`, and record the run."""

@@ -1,8 +1,8 @@
 """The `zhero` logger, and helpers that make untrusted text safe to log.
 
-`LOG` uses the level, handlers and filters of `logging.getLogger("zhero")`, but is a separate, unregistered child of it.
-By default, `logging.config.dictConfig` disables every existing logger that it does not name. That would hide job
-failures in any program that configures logging after importing zhero. An unregistered logger is not affected.
+`LOG` uses the level, handlers and filters of `logging.getLogger("zhero")`, but is a separate object that is not
+registered with `logging`. The reason is that `logging.config.dictConfig`, by default, disables every registered logger
+that the configuration does not mention. A registered logger would then stop reporting job failures.
 """
 
 from __future__ import annotations
@@ -33,10 +33,9 @@ class ZheroLogger(logging.Logger):
         self.parent = self._registered = logging.getLogger(name)
 
     def isEnabledFor(self, level: int) -> bool:
-        """Return whether the log level is enabled.
-
-        The result is not cached, because `logging` clears only the caches of registered loggers when a level changes.
-        """
+        """Return whether the log level is enabled."""
+        # Do not cache the result. When a level changes, `logging` clears the caches of registered loggers only, and
+        # this logger is not registered.
         return self.manager.disable < level >= self._registered.getEffectiveLevel()
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -44,14 +43,12 @@ class ZheroLogger(logging.Logger):
         return self._registered.filter(record)
 
     def log_task_message(self, level: int, message: object, colour: str = "") -> None:
-        """Log a message that a task passed to `api.log`. If logging is not configured, write the message to stderr.
-
-        Without configuration, Python shows only warnings and errors. But a user who writes `api.log("done")` expects to
-        see that message.
-        """
+        """Log a message that a task passed to `api.log`. If logging is not configured, write the message to stderr."""
         first, _, rest = str(message).partition("\n")
         text = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)
         extra = {"colour": colour}
+        # Without configuration, Python shows only warnings and errors. But a user who writes `api.log("done")` expects
+        # to see that message.
         is_unconfigured = not self.hasHandlers() and self._registered.level <= level and level >= logging.INFO
         if is_unconfigured and logging.lastResort is not None and self.manager.disable < level:
             logging.lastResort.handle(self.makeRecord(self.name, level, "", 0, text, (), None, extra=extra))

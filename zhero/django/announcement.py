@@ -12,11 +12,9 @@ from ..settings.process_kind import is_test
 from .contract import task_enqueued
 from .results import from_timestamp, update
 
+# Without a limit, a signal receiver that waits for the job's result would cause a deadlock.
 SIGNAL_TIMEOUT_S = 5.0
-"""Maximum time that a job waits, before it starts, for the receivers of Django's `task_enqueued` signal to return.
-
-The time is limited to avoid a deadlock, because a receiver could itself be waiting for the job.
-"""
+"""How long a new job waits for Django's `task_enqueued` signal to be handled before the job starts anyway."""
 
 _pending: dict[str, Announcement] = {}
 

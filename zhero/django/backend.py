@@ -46,18 +46,18 @@ T = TypeVar("T")
 RESULT_WAIT_S = 5.0
 """The timeout for fetching the stored result of a finished job."""
 LOOKUP_HEAD_START_S = 0.05
-"""Time between the two queries that `get_result` can send.
+"""How long `get_result` waits for its first query before it also sends a second query.
 
-The first query looks for an unfinished job. If it has no answer after this time, a second query asks for the stored
-result of a finished job.
+The first query searches the unfinished jobs. The second query searches the stored results of finished jobs.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass, reportGeneralTypeIssues]
-    """A Django task with the options of `zhero.Task`: `@task(retries=5, timeout=30)`.
+    """A Django task that also accepts the options of `zhero.Task`, as in `@task(retries=5, timeout=30)`.
 
-    The decorator of Django 6.0 does not pass options on. With that version, set them in `OPTIONS["TASKS"]`.
+    In Django 6.0, the `@task` decorator does not accept these extra options. With that version, set them in the
+    backend's `OPTIONS["TASKS"]` setting.
     """
 
     # Tasks must stay hashable, so fields that may hold a list have hash=False.
@@ -108,10 +108,9 @@ def unknown_task() -> None:
 
 
 def _check_task_matches(task: Any, result: Any) -> Any:
-    """Check that a `TaskResult` belongs to the given task, as Django does, and return the result.
-
-    The task of a lost job is unknown, so such a result is assumed to belong to the given task.
-    """
+    """Return `result` if it belongs to `task`, and otherwise raise `TaskResultMismatch`."""
+    # The cluster does not keep the task of a job that was lost with its node. Assume that the caller passed the right
+    # task.
     if result.task.func is unknown_task:
         update(result, task=task)
     elif result.task.func != task.func:
@@ -187,8 +186,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def _register(self, task: Any) -> BackendTask:
         if task.func is unknown_task:
             raise InvalidTask(
-                "`result.task` cannot be enqueued: the job was lost with its node, so the job's task is unknown. "
-                "Import the task and enqueue it directly"
+                "`result.task` cannot be enqueued: it is only a placeholder, because the job was lost with its node "
+                "and the cluster no longer has the task's name. Import the real task and enqueue it directly"
             )
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
         path = task.module_path
@@ -237,12 +236,13 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task, and wait until the cluster has stored the job.
 
-        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits.
+        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits. An error at
+        that later time is logged instead of raised.
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
-            ZheroError: The cluster refused the job or cannot be reached. After a commit, this is only logged.
-            ImproperlyConfigured: `enqueue_on_commit` names no database.
+            ZheroError: The cluster refused the job or cannot be reached.
+            ImproperlyConfigured: The database alias in `enqueue_on_commit` does not exist.
         """
         require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
         if problem := self._database_problem():
@@ -334,9 +334,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return result, Announcement(type(self), result, call.enqueued_at_s), send
 
     def _wait(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Block this thread until the request has finished. In a test, jobs run in this thread meanwhile."""
+        """Run the coroutine that `request` returns, block this thread until it has finished, and return its result."""
         hub = self._process.hub()
         with hub.waiting_sync():
+            # In a test, jobs run in this thread during the call.
             return hub.run_sync(request())
 
     # --- results --------------------------------------------------------------------------------------------------
@@ -375,7 +376,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         except (JobNotFound, JobFailed) as error:
             raise TaskResultDoesNotExist(result_id) from error
         except TimeoutError as error:
-            raise NotReached(f"job {result_id} is moving between nodes: try again") from error
+            raise NotReached(
+                f"job {result_id} is being transferred to another node, so its result is not available now: try again"
+            ) from error
         backend_task = self._find(job.name)
         call = backend_task.arguments.to_call(
             job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0
@@ -389,7 +392,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             self._process.discover()  # a command may ask before anything has imported the task
         task = self._process.find(path)
         if task is None:
-            raise TaskResultDoesNotExist(f"this process has no Django task {path}: is its module imported?")
+            raise TaskResultDoesNotExist(f"this process has no Django task {path}: import the module that defines it")
         return task
 
 
@@ -402,14 +405,13 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
     """Look up a job by its id.
 
     Return `(view, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
-
-    During a membership change or a journal recovery, the cluster is slow to confirm that a job is in no queue. So if a
-    stored result is found, this function returns that result without waiting for the confirmation.
     """
     view = asyncio.ensure_future(hub.job(job_id))
     lookups: list[asyncio.Future[Any]] = [view]
     try:
         await asyncio.wait(lookups, timeout=LOOKUP_HEAD_START_S)
+        # During a membership change or a journal recovery, the cluster is slow to confirm that a job is in no queue. So
+        # also ask for a stored result, and return that result without waiting for the confirmation.
         if not view.done():
             result = asyncio.ensure_future(hub.result(job_id))
             lookups.append(result)
@@ -442,20 +444,20 @@ async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
 
 
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
-    """Return the dict that a finished Django job stored as its result.
+    """Return the dict in which a successful Django job stored its return value and run details.
 
-    A successful job with `scope="all"` has one such dict for each member. In that case, return the first dict.
+    A broadcast job runs on every node and stores one dict per node. For such a job, return the first dict.
     """
     if isinstance(returned, Outcomes):
         outcomes: Any = returned  # pyright: ignore[reportUnknownVariableType]
         if not outcomes.ok:
             raise TaskResultDoesNotExist(
-                f"{result_id} is a job for all members (scope='all') that did not succeed: see `zhero failed`"
+                f"broadcast job {result_id} did not succeed on every node: run `zhero failed` to see the errors"
             )
         returned = next(iter(outcomes.results().values()))
     record: Any = returned
     if not isinstance(returned, dict) or not {"task", "asked", "value"} <= record.keys():
-        raise TaskResultDoesNotExist(f"{result_id} is not the job of a Django task")
+        raise TaskResultDoesNotExist(f"job {result_id} exists, but does not belong to a Django task")
     return cast("Mapping[str, Any]", record)
 
 
@@ -473,7 +475,9 @@ def start_at_request(**_: object) -> None:
 
 
 def get_hub(alias: str = "default") -> Hub:
-    """Return the node or client of a backend, to pause tasks, create schedules, cancel jobs and so on.
+    """Return the zhero node or client that a Django task backend uses.
+
+    Use the returned object to pause tasks, create schedules, cancel jobs and so on.
 
     Args:
         alias: The name of the backend in the `TASKS` setting.

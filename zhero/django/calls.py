@@ -1,10 +1,10 @@
 """Conversion between a call of a Django task and the arguments and headers of a zhero job.
 
-A job's `params` are the task's arguments by name, so options such as `unique` and `sensitive` can refer to them.
-Everything else that Django reports about the call travels in one header.
+A job stores its arguments in `params`, as a dict by parameter name. Options such as `unique` and `sensitive` need these
+names. The other details of the call, such as its priority, are stored in one job header.
 
-Release 0.2.0 stored the *wrapped form* instead: `params` with the keys `args`, `kwargs` and `asked`. Such jobs still
-run.
+zhero 0.2.0 used another format, called the *wrapped form*: a dict with the keys `args`, `kwargs` and `asked` (the
+details of the call). Jobs in that format can still run.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WRAPPED_NAMES = frozenset({"args", "kwargs", "asked"})
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a task, with the settings that `Task.using` can change. Times are seconds since the epoch."""
+    """The arguments and settings of one call of a Django task. Times are in seconds since the epoch."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -39,16 +39,17 @@ class Call:
 
     @classmethod
     def from_wrapped(cls, params: Mapping[str, Any]) -> Call:
-        """Create a `Call` from job arguments in the format of zhero 0.2.0.
+        """Create a `Call` from job arguments that are stored in the format of zhero 0.2.0.
 
-        That format is a dict with the keys `args`, `kwargs` and `asked`. If the dict comes from a `JobView`, `args` or
-        `kwargs` can be the placeholder "(hidden)", which is treated as empty.
+        That format is a dict with the keys `args`, `kwargs` and `asked`. `asked` lists the call's settings, such as its
+        priority.
         """
         args, kwargs = params["args"], params["kwargs"]
+        # In a dict from a `JobView`, sensitive arguments are replaced by a placeholder. Treat them as empty.
         return cls([] if args == HIDDEN else args, {} if kwargs == HIDDEN else kwargs, *params["asked"])
 
     def wrapped(self) -> dict[str, Any]:
-        """Return the call as job arguments in the format of zhero 0.2.0, with the keys `args`, `kwargs` and `asked`."""
+        """Return the call as a dict of job arguments in the format of zhero 0.2.0. `from_wrapped` does the reverse."""
         call_settings = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
         return {"args": self.args, "kwargs": self.kwargs, "asked": call_settings}
 
@@ -114,7 +115,7 @@ class Arguments:
         if reserved & call.kwargs.keys():
             return None
         for key in params.keys() & call.kwargs.keys():
-            raise ParamsInvalid(f"task {name}: {key!r} is given twice")
+            raise ParamsInvalid(f"task {name}: argument {key!r} is given twice, by position and by name")
         params |= call.kwargs
         return None if is_wrapped(params) else params
 

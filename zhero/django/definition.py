@@ -28,17 +28,15 @@ from .execution import run_task
 
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
+# Nodes that run 0.2.0 cannot run jobs whose arguments are stored by name. Each job records the name of its function,
+# and a primary of any version prefers workers that have a function of that name. Workers that run 0.2.0 have no
+# function with this suffix.
 NAMED_FORM = "(named)"
-"""A suffix that is added to a task's function name, so that its jobs avoid nodes that run zhero 0.2.0.
-
-Those nodes cannot run jobs whose arguments are stored by name. Each job records the name of its function. The node that
-assigns the job prefers workers that have a function of that name, even if the assigning node runs 0.2.0. Workers that
-run 0.2.0 have no function with this suffix.
-"""
+"""A suffix for a task's function name that steers the task's jobs away from nodes that run zhero 0.2.0."""
 
 
 class _WrappedFormSignature(Signature):
-    """A task signature that also accepts job arguments in the format of zhero 0.2.0 (`args`, `kwargs` and `asked`)."""
+    """A task signature that also accepts job arguments in the old format that zhero 0.2.0 used for Django tasks."""
 
     __slots__ = ()
 
@@ -48,12 +46,12 @@ class _WrappedFormSignature(Signature):
 
 
 class BackendTask(FunctionTask[..., ..., Any, Any]):
-    """The zhero task for one Django task.
+    """The zhero task that runs one Django task.
 
     Args:
         origin: The Django task.
         options: The task's options, as for `zhero.task`.
-        sender: The sender of Django's task signals.
+        sender: The class to pass as `sender` when Django's task signals are sent.
 
     Raises:
         TaskInvalid: An option is invalid.
@@ -80,25 +78,25 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
 
     def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
-        """Return the `Handler` with which the executor runs jobs of this task.
-
-        Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
-        coroutine.
-        """
+        """Return the `Handler` with which the executor runs jobs of this task."""
+        # Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
+        # coroutine.
         return replace(super().handler(api, middleware), polls_stop=is_coroutine_function(self.origin.func))
 
     @cached_property
     def _needs_names(self) -> bool:
-        """Whether jobs of this task must store their arguments by parameter name.
+        """Whether jobs of this task must store their arguments by parameter name instead of by position.
 
-        Names are needed if the task has the option `sensitive` or `unique`, or a separate limit for each argument
-        value.
+        This is the case if an option refers to parameters by name: `sensitive`, `unique`, or a limit that applies per
+        argument value.
         """
         spec = self.spec
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
     def params_for(self, call: Call, *, prefer_wrapped: bool) -> Mapping[str, Any]:
-        """Return the job's `params` for a call.
+        """Return the dict of job arguments (`params`) for a call of this Django task.
+
+        If `prefer_wrapped` is True, use the format of zhero 0.2.0 where the task's options allow it.
 
         Raises:
             TypeError: The function does not accept the arguments.
@@ -123,10 +121,9 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
 
 
 def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> inspect.Signature:
-    """Return a function signature that has the given parameters as keyword-only parameters.
-
-    zhero then treats parameters named `api` or `params` as ordinary parameters, as Django does.
-    """
+    """Return a function signature in which the given parameters are keyword-only."""
+    # zhero gives positional parameters named `api` or `params` a special meaning, but Django does not. As keyword-only
+    # parameters, they are ordinary.
     named = [
         Parameter(
             parameter.name,
@@ -140,10 +137,10 @@ def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> ins
 
 
 def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
-    """Return a type annotation that does not make zhero convert the argument.
+    """Return `annotation` without its type if that type would make zhero convert the argument's value.
 
-    Django tasks receive plain JSON data, so their arguments must not be converted. If `annotation` would cause a
-    conversion, its type is removed. `Limit` objects in `Annotated[...]` are kept.
+    Django tasks must receive their arguments as plain JSON data. The metadata in `Annotated[...]`, such as a `Limit`,
+    is kept.
     """
     try:
         hint = scope.evaluate(annotation)
@@ -177,13 +174,11 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
 
 
 def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
-    """Return whether an option uses the syntax of zhero 0.2.0, such as `sensitive=["kwargs"]`.
-
-    In that version, an option could name only `args` or `kwargs`. The result is True if the option contains only these
-    names, and the task has no parameter called `args` or `kwargs`.
-    """
+    """Return whether a task option uses the syntax of zhero 0.2.0, such as `sensitive=["kwargs"]`."""
     names: Any = [option] if isinstance(option, str) else option
     if not isinstance(option, str | list | tuple | set | frozenset):
         return False
     declared = [parameter.name for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
+    # In 0.2.0, an option could name only `args` or `kwargs`. If the task really has parameters with these names, the
+    # option refers to those parameters instead.
     return all(name in ("args", "kwargs") for name in names) and any(name not in declared for name in names)

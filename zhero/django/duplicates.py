@@ -1,7 +1,8 @@
-"""Keep the id of a `TaskResult` usable if its job, enqueued after a commit, turns out to be a duplicate.
+"""Redirection from the id of a duplicate job to the job that already existed.
 
-With `enqueue_on_commit`, the application has a result's id before the cluster has seen the job, and may store it. If
-the job turns out to be a duplicate (`unique`), a small *redirect job* takes that id and points to the earlier job.
+With `enqueue_on_commit`, the application receives a job id before the job is enqueued, and might store that id. The
+cluster can later drop the job as a duplicate (see the `unique` option). To keep the stored id usable, the backend then
+enqueues a small *redirect job* with that id. The result of the redirect job is the id of the existing job.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ TARGET = "duplicate_of"
 
 @task(name=REDIRECT, announce=False, result_ttl=REDIRECT_TTL_S)
 async def redirect(duplicate_of: str) -> dict[str, str]:
-    """Return the id of the existing job that a duplicate job was merged into.
+    """Return the id of the job that already existed when a duplicate of it was enqueued.
 
-    This task is enqueued under the id of the duplicate. A lookup of that id then leads to the existing job.
+    A job of this task takes the id of the dropped duplicate. The backend reads that job's result to find the existing
+    job.
     """
     return {TARGET: duplicate_of}
 
@@ -30,7 +32,7 @@ async def add_redirect(hub: Hub, source: JobId, target: str) -> None:
 
 
 def target_in(returned: object) -> str | None:
-    """Return the original job's id if `returned` is the result of the `redirect` task, and otherwise None."""
+    """If `returned` is the result of a `redirect` job, return the job id that it points to. Otherwise return None."""
     match returned:
         case {"duplicate_of": str(target)}:
             return target

@@ -40,13 +40,13 @@ CLIENT_OPTIONS = (
     "middleware",
 )
 WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
-"""The old zhero versions whose nodes can run a Django job only if its arguments are in the format of 0.2.0."""
+"""The old zhero versions that cannot run a Django job whose arguments are stored by parameter name."""
 VERSION_CHECK_S = 5.0
-"""How long a process caches whether the cluster has members that run zhero 0.1.0 or 0.2.0."""
+"""How long a process caches the result of checking the cluster for members that run zhero 0.1.0 or 0.2.0."""
 
 
 class Process:
-    """The tasks of this process, and its node or client.
+    """The Django tasks of this process, together with the node or client that connects the process to the cluster.
 
     Raises:
         TypeError, ConfigError: The options are not valid for a node.
@@ -163,10 +163,7 @@ class Process:
             await self._hub.aclose()
 
     async def has_old_nodes(self, hub: Hub) -> bool:
-        """Return whether any member runs zhero 0.1.0 or 0.2.0, as during a rolling upgrade.
-
-        Such a member can run a Django job only if its arguments are in the old format.
-        """
+        """Return whether any member runs zhero 0.1.0 or 0.2.0, as during a rolling upgrade."""
         if time.monotonic() >= self._versions_expire_at_s:
             members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
             self._has_old_nodes = any(
@@ -178,10 +175,8 @@ class Process:
 
 
 def import_urlconf() -> None:
-    """Import the project's URL configuration, which imports its views and the tasks that they use.
-
-    Django itself would not import it before the first request.
-    """
+    """Import the project's URL configuration, so that its views and the tasks that they use are loaded."""
+    # Django itself imports the URL configuration only at the first request, but jobs can arrive earlier.
     urlconf = getattr(settings, "ROOT_URLCONF", None)
     if isinstance(urlconf, str):
         import_module(urlconf)

@@ -1,7 +1,8 @@
 """Build Django's `TaskResult` from a job.
 
-The cluster keeps only the return value of a job that succeeded. So a job returns a *record* that holds the task's own
-return value and everything else that Django reports.
+After a job has succeeded, the cluster stores only its return value. A `TaskResult` needs more, such as the arguments
+and the start time. Each job therefore returns a dict, called a *record*, that holds both the task's return value and
+these details.
 """
 
 from __future__ import annotations
@@ -28,10 +29,7 @@ _NOT_STORED = "\0zhero: the return value was not stored"
 
 
 class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """A `TaskResult` that detects when the task's return value could not be stored.
-
-    Reading such a return value raises an error instead of returning None.
-    """
+    """A `TaskResult` whose `return_value` raises `ValueError` if the task's return value could not be stored."""
 
     __slots__ = ()
 
@@ -52,11 +50,9 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
         self._copy(await self.task.get_backend().aget_result(self.id))
 
     def _copy(self, current: Any) -> None:
-        """Update this result from a newer `TaskResult` of the same job.
-
-        The arguments are copied too. If the task is `unique`, an earlier call with different arguments could have
-        created the job.
-        """
+        """Update this result, including its arguments, from a newer `TaskResult` of the same job."""
+        # The arguments can differ: if the task is `unique`, an earlier call with other arguments could have created the
+        # job.
         unchanged = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
             unchanged |= {"args", "kwargs"}
@@ -196,10 +192,7 @@ def errors_of(job: JobView) -> list[Any]:
 
 
 def note_class(error: BaseException) -> None:
-    """Add a note to the exception that contains the import path of the exception's class.
-
-    Do nothing if the traceback that is stored with the job already shows that path.
-    """
+    """Attach a note to `error` that gives the import path of its class, unless its traceback already shows the path."""
     stored, path = failure_from_exception(error), class_path(type(error))
     if _path_in(stored.traceback, stored.kind) != path:
         error.add_note(f"{CLASS_NOTE}{path}")

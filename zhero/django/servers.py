@@ -36,16 +36,18 @@ def wsgi(application: T) -> T:
 
 
 def asgi(application: ASGIApplication) -> ASGIApplication:
-    """Run the node for the server's lifespan: `application = zhero.django.asgi(get_asgi_application())`.
+    """Wrap an ASGI application so that a node starts and stops together with the server.
 
-    If the application has a lifespan of its own, the node starts after the application's startup, and shuts down
-    gracefully before the application's shutdown.
+    Usage: `application = zhero.django.asgi(get_asgi_application())`.
+
+    If the application handles ASGI lifespan events itself, the node starts after the application's startup handler. The
+    node shuts down gracefully before the application's shutdown handler runs.
 
     Args:
         application: The ASGI application.
 
     Returns:
-        An application that handles lifespan events and passes all requests to the original.
+        An application that handles lifespan events and passes all requests to `application`.
     """
 
     async def with_node(scope: Any, receive: Receive, send: Send) -> None:
@@ -67,7 +69,7 @@ def _start() -> None:
 
 
 class _Lifespan:
-    """A proxy between the server and the application for the ASGI lifespan protocol."""
+    """A relay for ASGI lifespan events that starts the node at server startup and stops it at server shutdown."""
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self._from_server = receive

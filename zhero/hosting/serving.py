@@ -59,6 +59,8 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
     with contextlib.suppress(RuntimeError):
         asyncio.get_running_loop()
         raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
+    # Install the signal handlers before the loop exists. PID 1 in a container ignores signals for which it has no
+    # handler, so an early signal would be lost.
     with _SignalCounter() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_serve(node, signals, drain_timeout))
 
@@ -121,11 +123,7 @@ async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: as
 
 
 class _SignalCounter:
-    """A context manager that counts SIGTERM and Ctrl-C signals, and terminates the process at the third signal.
-
-    It uses `signal.signal`, not the event loop's handlers, so that it also works while a job blocks the loop. It is
-    installed before the loop exists, because PID 1 in a container ignores signals for which it has no handler.
-    """
+    """A context manager that counts SIGTERM and Ctrl-C signals, and terminates the process at the third signal."""
 
     def __init__(self) -> None:
         self._count, self._last_signal_at_s = 0, -SIGNAL_MERGE_S
@@ -133,6 +131,7 @@ class _SignalCounter:
         self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Self:
+        # Use `signal.signal`, because the event loop's own handlers would not run while a job blocks the loop.
         self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in STOP_SIGNALS}
         forks.replaced_handlers.update(self._previous_handlers)
         forks.watch_forks()

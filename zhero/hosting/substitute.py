@@ -1,8 +1,9 @@
 """Redirection of an application's nodes to a `TestNode` during a test.
 
-An application creates its own node: in a module, in the Flask extension or in the FastAPI lifespan. In a test, that
-node would join a cluster and run jobs in threads that cannot see the test's database transaction. This module patches
-`Node` so that such nodes do not start. Their calls go to the `TestNode`, which adopts their tasks and middleware.
+An application creates its own node, for example through the Flask extension. That node is unsuitable for a test: it
+would join a cluster, and its jobs would run outside the test's database transaction. This module therefore patches
+`Node` so that the application's nodes do not start. Their method calls go to the `TestNode`, which also receives their
+tasks and middleware.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ FORWARDED_METHODS = (
     "time_of_day_ms",
     "_running",
 )
-"""The methods of `Node` that are forwarded to the test node.
+"""The names of the `Node` methods whose calls are forwarded to the `TestNode` during a test.
 
-No other methods need forwarding, because all other operations of a running node call these methods.
+All other operations of a running node are built on these methods.
 """
 
 
 @contextmanager
 def redirect_nodes_to(node: TestNode) -> Generator[None]:
-    """Redirect every `Node` that is not a `TestNode` to the given running node, for the duration of the block."""
+    """Return a context manager inside which all ordinary `Node` objects forward their calls to the test node `node`."""
     originals = {name: getattr(Node, name) for name in (*FORWARDED_METHODS, *_LIFECYCLE_STUBS, "state")}
     adopted: list[Node] = []
 

@@ -48,11 +48,11 @@ def defer_to_workers(start: Callable[[], None]) -> bool:
 
 
 def after_loading(start: Callable[[], None]) -> None:
-    """Call `start` in each worker process after the web server has finished loading the application.
+    """Arrange for `start` to be called in each worker process once the web server has loaded the application.
 
-    Use this function in code that runs while the application is being set up, because jobs must not run before the
-    setup is complete. Outside a web server, this function does nothing.
+    Call this function while the application is being set up. Outside a web server, this function does nothing.
     """
+    # Do not call `start` now: jobs must not run before the application's setup is complete.
     if defer_to_workers(start):
         return
     loader = _loader_frame()
@@ -62,7 +62,7 @@ def after_loading(start: Callable[[], None]) -> None:
 
 
 def _uwsgi() -> Any:
-    """Return the module that uWSGI builds into its interpreter, or None under other servers."""
+    """Return the `uwsgi` module if this process runs under the uWSGI server, and otherwise None."""
     module = sys.modules.get("uwsgi")
     return module if hasattr(module, "worker_id") else None
 

@@ -1,13 +1,14 @@
 """Recover jobs from orphaned journals while a node runs.
 
-Each node locks one slot, a numbered data directory of its project (see `journal/data_dir.py`). A journal is *orphaned*
-if no process has locked its slot. This happens when a node is killed and not restarted, and in a server reload, where
-the old processes still hold their slots when the new ones start.
+Each node keeps its journal in a numbered data directory, called a *slot*, and locks that directory (see
+`journal/data_dir.py`). A journal is *orphaned* if no process has locked its slot. A node leaves such a journal behind
+if it is killed and not restarted. A server reload also leaves such journals: the new processes start before the old
+processes exit, and therefore choose other slots.
 
-For each orphaned journal, this process briefly runs a *recovery node*: a second node with that journal, the identity
-stored in it, and no workers. Like any restarted node, it finds out which shards it is still the primary of. It then
-leaves the cluster, which hands off its jobs. This module therefore makes no decisions about jobs, and a crash during
-recovery leaves only another orphaned journal. A journal that ends up empty is removed.
+For each orphaned journal, this process briefly runs a *recovery node*. This is an extra node that runs no jobs, and
+uses the journal and the node id stored in it. Like any restarted node, it asks the cluster which of its shards other
+members have taken over. It then shuts down gracefully, which transfers its remaining jobs to other members. The journal
+is removed once it is empty. If the process crashes during a recovery, the journal is simply orphaned again.
 """
 
 from __future__ import annotations
@@ -46,20 +47,25 @@ FIRST_SCAN_DELAY_S = 1.0
 During the delay, other nodes that start at the same time can lock their own journals.
 """
 JOINING_SCAN_INTERVAL_S = 0.5
-"""Time between scans for orphaned journals while this node, after a restart, waits for its former peers."""
+"""Time between scans for journals that no process uses, while this node waits for its peers after a restart."""
 SCAN_INTERVAL_S = 5.0
 SCAN_AFTER_DEPARTURE_S = 0.5
-"""Time to wait after a member has left before scanning for orphaned (unused) journals.
+"""Time to wait, after a member has left, before scanning for the journal that the member has left on disk.
 
-The delay is needed because a stopping process unlocks its journal as its last step.
+A stopping process leaves the cluster first and unlocks its journal last. An immediate scan would find the journal still
+locked.
 """
 RETRY_INTERVAL_S = 60.0
-"""Time to wait before trying again after the recovery of an unused journal failed or left jobs in the journal."""
+"""Time to wait before another attempt to recover the jobs in a stopped node's journal.
+
+Another attempt is needed if the last attempt failed or did not recover all jobs.
+"""
 RECOVERY_POLL_S = 0.05
 RECONCILE_TIMEOUT_S = 10.0
-"""Time limit for a temporary node that recovers a journal to learn which shards are still its own.
+"""Time limit for the first phase of recovering a stopped node's journal.
 
-The actual limit is this value plus the `solo_after` setting.
+In this phase, a temporary node asks the cluster which shards in the journal have been taken over by other members. The
+`solo_after` setting is added to this limit.
 """
 HANDOFF_TIMEOUT_S = 5.0
 """Time limit for passing the jobs of a recovered journal to other members.
@@ -67,9 +73,10 @@ HANDOFF_TIMEOUT_S = 5.0
 Jobs that were not passed on in time stay in the journal for a later attempt.
 """
 SHUTDOWN_GRACE_S = 2.0
-"""Time that journal recoveries still get after this process's node has begun to shut down.
+"""How long the recovery of a stopped node's journal can continue after this process has begun to shut down.
 
-Each recovery runs a temporary node, which uses this time to learn which shards are still its own.
+After this time, the recovery stops waiting for replies from the cluster, and transfers the journal's jobs to other
+members.
 """
 RECOVERY_NODES_MAX_COUNT = 8
 """Maximum number of journals that are recovered at the same time.
@@ -82,27 +89,32 @@ _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
     """Return whether this process can run temporary extra nodes to recover the journals of stopped nodes.
 
-    A temporary node listens on a random port, so all members must be able to reach any port of this host. In majority
-    mode the result is False, because a temporary node would count towards the majority. `endpoint` is the address of
-    this process's normal node.
+    Args:
+        config: The network settings of this process's regular node.
+        endpoint: The address of the regular node.
+        majority: Whether the cluster uses `partition="majority"`.
     """
+    # A temporary node listens on a random port, so all members must be able to reach any port of this host.
     host, port = parse_endpoint(config.bind) or ("", 0)
     _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
     _, own_port = parse_endpoint(endpoint) or ("", 0)
     # If another local node has the configured port, this node already depends on other ports being reachable.
     may_use_any_port = is_loopback(host) or port != own_port
+    # In majority mode, a temporary node would count as a member, and so would change the size of the majority.
     return may_use_any_port and not advertised_port and not majority
 
 
 class JournalAdopter:
-    """A background task that finds journals which no process uses, and moves their jobs into the cluster.
+    """A background task that finds the journals of stopped nodes, and moves the jobs in these journals into the
+    cluster.
 
     Args:
-        setup: The setup of the regular node in this process.
-        roots: Returns the directories that contain the numbered data directories (slots).
-        durability: The durability level of this node's own journal.
-        members: Returns this node's member list.
-        is_waiting_for_peers: Returns whether this node still waits for the members that it knew before its restart.
+        setup: The configuration of this process's regular node.
+        roots: A function that returns the parent directories of the nodes' data directories.
+        durability: The `durability` setting of the regular node.
+        members: A function that returns the regular node's member list.
+        is_waiting_for_peers: A function that returns whether the regular node has restarted and is still waiting for
+            its former peers.
     """
 
     def __init__(
@@ -128,31 +140,31 @@ class JournalAdopter:
         self._watcher: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start scanning for orphaned journals in the background."""
+        """Start scanning in the background for journals that stopped nodes have left on disk."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
     def scan_soon(self) -> None:
-        """Scan for orphaned journals earlier than planned, because a member has left or died."""
+        """Bring forward the next scan for the journals of stopped nodes. Call this method when a member has left or
+        died.
+        """
         self._scan_requested.set()
         self._expect_recovery()
 
     def is_recovering(self) -> bool:
-        """Return whether a journal of a stopped node might still contain jobs or results that no member knows about."""
+        """Return whether the journal of a stopped node might still contain jobs or results that the cluster lacks."""
         return time.monotonic() < self._recovering_until and not self._stopping.is_set()
 
     def stop(self) -> None:
-        """Stop scanning for orphaned (unused) journals.
-
-        A recovery that is in progress is allowed to finish. Aborting the recovery would make jobs run twice.
-        """
+        """Stop scanning for the journals of stopped nodes, but let recoveries that have already started finish."""
+        # Do not abort a recovery that is in progress: that would make jobs run twice.
         if not self._stopping.is_set():
             self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
             self._stopping.set()
             self._scan_requested.set()
 
     async def close(self) -> None:
-        """Stop scanning for orphaned journals, and wait until every recovery in progress has ended."""
+        """Stop scanning for the journals of stopped nodes, and wait until all running journal recoveries have ended."""
         self.stop()
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
@@ -213,16 +225,17 @@ class JournalAdopter:
                         await self._stopping.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
-        """Return whether no journal on this host is left to recover.
+        """Return whether every journal on this host belongs to a running cluster member, so that none needs recovery.
 
-        That is true if a normal cluster member has locked each journal. A lock by another process is not enough: that
-        process could be a node that has not joined yet, or a temporary node that is still recovering the journal.
-        Journals whose recovery has been postponed are ignored.
+        `holders` maps each data directory to the id of the process that last locked it.
         """
         now, in_recovery = time.monotonic(), {recovery_node.folder for recovery_node in self._recovery_nodes}
+        # Ignore the journals whose recovery has been postponed.
         pids = [
             pid for folder, pid in holders.items() if folder in in_recovery or self._retry_at.get(folder, now) <= now
         ]
+        # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a temporary node
+        # that is still recovering the journal.
         members = [
             status.member.pid for status in self._alive_members() if not _RECOVERY_NODE_NAME.search(status.member.name)
         ]
@@ -231,7 +244,7 @@ class JournalAdopter:
     # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
-        """Find the data directories that have an unused journal with data to recover. Lock them and return them.
+        """Lock and return the data directories of stopped nodes whose journals need recovery.
 
         This call blocks, so run it in a thread.
         """
@@ -257,7 +270,9 @@ class JournalAdopter:
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 
     async def _run_recovery_nodes(self) -> None:
-        """Run one temporary node for each unused journal, until other members have taken over the journal's jobs."""
+        """Recover the journals that the last scan found: run a temporary node for each, and move its jobs to the
+        cluster.
+        """
         # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
         if not self._stopping.is_set():
@@ -312,14 +327,16 @@ class _RecoveryNode:
             self._is_open = True
         except (ZheroError, OSError) as error:
             LOG.warning(
-                "! cannot recover orphaned journal; its jobs stay on disk path=%s: %s", self._data_dir.folder, error
+                "! cannot recover orphaned journal; its jobs stay on disk path=%s error=%s",
+                self._data_dir.folder,
+                error,
             )
 
     @property
     def is_settled(self) -> bool:
-        """Whether this temporary node has learned which shards in the recovered journal are still its own.
+        """Whether this temporary node has finished checking which shards of its journal other members have taken over.
 
-        The value is also True if the node is not open.
+        The value is also True if the node is not running.
         """
         return not self._is_open or self._driver.is_settled
 
@@ -347,7 +364,9 @@ class _RecoveryNode:
         self._data_dir.close()
 
     def close_in_child(self) -> None:
-        """Close the descriptors that a forked child has inherited."""
+        """In a forked child process, close this node's sockets and files, which the child has inherited from its
+        parent.
+        """
         if self._is_open:
             self._driver.close_in_child()
         self._data_dir.close()

@@ -1,12 +1,13 @@
-"""The operations that the engine writes to a journal, and the contents that it reads back at startup.
+"""The operations that the engine writes to its journal on disk, and the data that it reads back at startup.
 
-A journal consists of segments. A segment stores one shard, for which this node is the primary or a backup. The segment
-holds the state of the jobs at the last compaction, followed by the log entries since then. Compaction replaces the
-entries with the current state, so only jobs that outlive a compaction are written a second time.
+A journal consists of segments. Each segment stores one shard (a set of jobs) for which this node is the primary or a
+backup. A segment has two parts: a snapshot of the jobs, and the log entries that were written after the snapshot.
+*Compaction* updates the snapshot and deletes these entries. A job that finishes before the next compaction is never
+written to the snapshot.
 
-The state is stored in chunks, numbered from 1. For each job, the newest chunk that mentions it is authoritative (see
-`merge_chunks`). `journal/writer.py` decides when to compact, and `journal/compaction.py` decides what the chunks
-contain and when old ones can be deleted.
+The snapshot is stored in chunks, numbered from 1. If a job appears in several chunks, the newest chunk has its current
+state (see `merge_chunks`). `journal/writer.py` decides when to compact. `journal/compaction.py` decides what the chunks
+contain and when old chunks can be deleted.
 """
 
 from __future__ import annotations
@@ -33,28 +34,27 @@ class DiskFault(Enum):
 
 @dataclass(slots=True)
 class JournalChunk:
-    """The state of some of a shard's jobs at the time when the journal was compacted.
+    """One piece of a shard's snapshot in the journal. The piece stores the state of some of the shard's jobs.
 
     Attributes:
-        contents: The state of the jobs. A job that is stored as bytes refers to its header (task and options) by an
-            index into the shard's table of headers.
-        removed: The jobs that are no longer in the shard.
+        contents: The state of these jobs at the time when the piece was written.
+        removed: The ids of jobs that have left the shard. Older pieces can still contain these jobs.
     """
 
+    # A job that is stored as bytes refers to its header (task and options) by an index into the shard's table of
+    # headers.
     contents: Chunk
     removed: list[JobId]
 
 
 @dataclass(slots=True)
 class CreateSegment:
-    """A journal operation: create an empty segment, which is the part of the journal that stores one shard.
-
-    If the segment stores a replica, `behind_ms` is the local clock minus the primary's clock.
-    """
+    """A journal operation: create an empty segment, which is the part of the journal that stores one shard."""
 
     segment: int
     shard_id: ShardId
     is_replica: bool
+    # For a replica: the time on this node's clock minus the time on the primary's clock.
     behind_ms: int
 
 
@@ -79,17 +79,18 @@ class AppendToSegment:
 
 @dataclass(slots=True)
 class CompactSegment:
-    """A journal operation: replace the stored log entries of a shard with the current state of the affected jobs.
+    """A journal operation: replace the stored log entries of a shard with a snapshot of the jobs that they changed.
 
     Attributes:
-        last_index: The index of the last entry; -1 for a replica that is not in sync yet.
-        backup_counts: The distinct numbers of backups that the shard's jobs have requested.
-        imported: The shards that were merged into this one.
-        headers: The headers added since the last compaction, numbered from `first_header`.
-        chunks: The new chunks, numbered from `first_chunk`.
-        first_needed_chunk: Chunks with a lower number can be deleted.
-        schedules: All schedules, their unfinished jobs, and the rate limiter states.
-        dead: All dead letters, oldest first. The order matters because no entry records the eviction of the oldest.
+        last_index: The index of the shard's last log entry; -1 for a replica that is not in sync yet.
+        backup_counts: The distinct values of the `backups` option among the shard's jobs.
+        imported: The shards that were merged into this shard.
+        headers: The job headers (task and options) that are new since the last compaction. They are numbered from
+            `first_header`.
+        chunks: The new pieces of the snapshot. They are numbered from `first_chunk`.
+        first_needed_chunk: Pieces with a lower number can be deleted.
+        schedules: The schedules of all periodic tasks, their unfinished jobs, and the rate limiter states.
+        dead: The ids of all dead letters, oldest first.
         results: The results of the jobs that finished since the last compaction, or None if there are none.
         forget_at_ms: The time at which all results in `results` have expired.
     """
@@ -106,6 +107,8 @@ class CompactSegment:
     chunks: list[JournalChunk]
     first_needed_chunk: int
     schedules: Chunk
+    # The order matters. The shard evicts its oldest dead letter without writing a log entry, so a replay of the log
+    # needs the order to evict the same dead letter.
     dead: list[JobId]
     results: Chunk | None
     forget_at_ms: int
@@ -121,12 +124,12 @@ class DeleteSegment:
 
 @dataclass(slots=True)
 class ClusterMetadata:
-    """The state of the cluster that a node needs after a restart.
+    """The information about the cluster that a node stores in its journal for use after a restart.
 
     Attributes:
-        nodes: The other members. After a restart, the node waits for these members to return.
-        delayed: The shard id of the delayed queue, if known.
-        pauses: The known pause rules.
+        nodes: The ids of the other members. After a restart, the node waits for these members to return.
+        delayed: The id of the shard that holds the cluster's delayed jobs, or None if the id is unknown.
+        pauses: The rules that pause or resume jobs.
     """
 
     nodes: list[NodeId]
@@ -174,18 +177,21 @@ class JournalContents:
 
 
 def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:
-    """Merge several journal chunks into one chunk that has the latest state of each job.
+    """Merge the pieces of a shard's stored snapshot into one `Chunk` that has the latest state of each job.
 
-    `stored_chunks` must be ordered from newest to oldest.
+    Args:
+        stored_chunks: The pieces, ordered from newest to oldest.
+        dead: The ids of the dead letters to keep, in the order that they must have in the result.
 
-    Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. The merge is fastest if no job
-    appears in more than one chunk, because no chunk has to be filtered.
+    Returns:
+        The merged chunk. Its ready jobs are sorted by enqueue time.
     """
     seen: set[JobId] = set()
     chunks: list[Chunk] = []
     for stored in stored_chunks:
         chunk = stored.contents
         jobs = [*chunk.jobs, *[record.job for record in chunk.dead]]
+        # Filtering is slow, so skip it if no newer chunk contains any of these jobs.
         if not seen.isdisjoint(jobs):
             chunk = chunk.filtered(lambda job: job not in seen, ())
         chunks.append(chunk)
@@ -207,10 +213,9 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
 
 
 def consistent_subset(chunk: Chunk) -> Chunk:
-    """Return the part of a shard that can safely be restored from a damaged journal.
+    """Return the part of `chunk` that is safe to restore, for a chunk that was read from a damaged journal.
 
-    The result omits all jobs that belong to broadcasts. It also omits the jobs whose header (task and options) was
-    lost.
+    The result omits broadcast jobs and their child jobs. It also omits each job whose task name and options were lost.
     """
     header_count = len(chunk.headers)
     subset = Chunk(

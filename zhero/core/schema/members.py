@@ -12,11 +12,10 @@ from typing import Literal, NamedTuple
 from ..lazy_dataclass import dataclass
 from .ids import NodeId
 
+# The codec rejects any other string. Members keep shard ids for a long time, so arbitrary strings could fill their
+# memory.
 ShardName = Literal["own", "delayed"]
-"""The kind of a shard: "own" for a node's local queue, or "delayed" for the cluster's delayed queue.
-
-The codec rejects any other value, because members keep shard ids in memory for a long time.
-"""
+"""The kind of a shard: "own" for a node's local queue, or "delayed" for the cluster's queue of delayed jobs."""
 
 
 class Incarnation(NamedTuple):
@@ -39,15 +38,14 @@ class Incarnation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """The identity and addresses of a member, as its peers see them.
+    """The identity and addresses of a cluster member.
 
     Attributes:
         endpoint: The address at which the member accepts connections.
         heartbeat_endpoint: The address at which the member publishes heartbeats; empty if the member accepts no peers.
-        is_advertised: Whether the user configured the addresses, for example those of a proxy or of a container's host.
-            If so, a refused connection does not prove that the process is gone.
-        secret_id: Identifies the cluster secret that the member requires for incoming connections; empty if there is no
-            secret.
+        is_advertised: Whether the user configured these addresses with the `advertise` setting.
+        secret_id: The id of the cluster secret that the member requires for incoming connections; empty if the member
+            requires no secret.
     """
 
     incarnation: Incarnation
@@ -56,6 +54,8 @@ class MemberInfo:
     pid: int
     version: str
     heartbeat_endpoint: str = ""
+    # An advertised address can belong to a proxy or to a container's host. A refused connection to such an address does
+    # not prove that the member's process has exited.
     is_advertised: bool = False
     secret_id: str = ""
 
@@ -88,16 +88,15 @@ class ProbeResult(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberUpdate:
-    """A gossip statement about the state of one member, which may be the sender itself.
+    """A piece of gossip that reports the state of one member. That member can be the sender itself.
 
     Attributes:
         refute_count: How many times the member has proved that it is alive after being suspected. Only the member
-            itself is allowed to increase this count. An update with a higher count overrides the state SUSPECT, but
-            never DEAD.
+            itself increases this count. An update with a higher count overrides the state SUSPECT, but never DEAD.
         join_number: The member's position in the order in which the members joined. The oldest member has 1, and a node
             that has not joined yet has 0.
-        is_confirmed: Whether the process of a dead member is known to have exited, as opposed to being unreachable. If
-            so, the member cannot have run jobs that its peers do not know about.
+        is_confirmed: For a dead member, True if its process has certainly exited. False if the member might only be
+            unreachable, and could therefore still be running jobs.
     """
 
     member: MemberInfo
@@ -108,15 +107,16 @@ class MemberUpdate:
 
 
 class ShardId(NamedTuple):
-    """The id of a shard, which includes the shard's current primary.
+    """The id of a shard (a set of jobs that one member manages).
 
-    The id changes with the primary, so it also serves as a fencing token for the whole shard.
+    A shard gets a new id whenever its primary changes, so the id also serves as a fencing token.
 
     Attributes:
-        name: "own" for a member's local queue, or "delayed" for the cluster's delayed queue, whose primary is elected.
-        primary: The member that appends to the shard's log.
-        term: For the delayed queue, a number that increases with each elected primary. For a local queue, a number that
-            increases each time the member hands its shard off within one incarnation.
+        name: "own" for a member's local queue, or "delayed" for the cluster's queue of delayed jobs.
+        primary: The member that manages the shard and appends to its log.
+        term: A counter. For the delayed queue, it increases with each election of a primary. For a local queue, it
+            increases each time the member transfers its jobs to another member. That count is separate for each
+            incarnation of the member.
     """
 
     name: ShardName

@@ -40,12 +40,12 @@ class StartReplica:
 
 @dataclass(slots=True)
 class SnapshotChunk:
-    """One chunk of the snapshot that initializes a replica.
+    """A message from a primary to a backup with one piece of the snapshot that initializes the backup's replica.
 
     Attributes:
-        last: Whether the replica is in sync after this chunk.
-        more: Whether some results of finished jobs are still missing. The primary sends them later, between log
-            entries.
+        last: Whether the replica is in sync after this piece.
+        more: Whether the replica still lacks some stored results of finished jobs. The primary sends these results
+            later.
     """
 
     shard_id: ShardId
@@ -84,13 +84,13 @@ class ReplicaAck:
 
 @dataclass(slots=True)
 class BackupList:
-    """A message that lists the backups whose replica of a shard is in sync.
+    """A message in which a shard's primary lists the backups that have an up-to-date replica of the shard.
 
     If the primary dies, these backups elect the new primary.
 
     Attributes:
-        is_spare: Whether the receiver may shut down without waiting for a replacement backup. This is the case if there
-            are enough other replicas, or if no member could replace the receiver.
+        is_spare: Whether the receiving backup is allowed to shut down before another member has replaced it. True if
+            the shard has enough other replicas, or if no replacement is available.
     """
 
     shard_id: ShardId
@@ -126,7 +126,10 @@ class ReplicaPosition:
 
 @dataclass(slots=True)
 class AssignmentBatch:
-    """A compact form of several `Run` objects that differ only in job id and arguments. `Run` describes the fields."""
+    """Several job attempts (`Run` objects) in a compact form for sending.
+
+    The attempts differ only in job id and arguments, so the other fields are stored once. `Run` documents these fields.
+    """
 
     jobs: list[tuple[JobId, bytes]]
     header: Header
@@ -148,12 +151,12 @@ class AssignmentBatch:
 
 @dataclass(slots=True)
 class AssignJobs:
-    """Assign jobs to the receiving worker.
+    """A message in which a primary assigns jobs to the receiving worker.
 
     Attributes:
-        more: The primary has more ready jobs.
-        after_index: The worker, which is also a backup, starts the jobs only after it has stored the log entry with
-            this index. 0 means that the worker starts the jobs immediately.
+        more: Whether the primary has more ready jobs to assign.
+        after_index: If 0, the worker can start the jobs immediately. Otherwise the worker is also a backup of the
+            shard, and must first store the log entry with this index.
     """
 
     shard_id: ShardId
@@ -172,10 +175,12 @@ class AssignJobs:
 
 @dataclass(slots=True)
 class RunsStarted:
-    """A message from a worker: these jobs have started or made progress. The information is only shown to users.
+    """A message in which a worker tells the primary that these jobs have started or made progress.
+
+    The primary uses this information only for display to users.
 
     Attributes:
-        progress: The progress of each job; empty if the message reports none.
+        progress: The progress of each job in `jobs`; empty if the message reports no progress.
     """
 
     shard_id: ShardId
@@ -201,12 +206,13 @@ class RunsFinished:
 
 @dataclass(slots=True)
 class ReturnJobs:
-    """A message from a worker that gives unstarted jobs back to the primary.
+    """A message in which a worker gives jobs that it has not started back to the primary.
 
-    The worker sends this if it has no free capacity or no longer defines the task.
+    The worker sends this message if it has no free capacity, or if it no longer has the code of the jobs' task.
 
     Attributes:
-        window: See `RunsFinished.window`.
+        window: The maximum number of jobs that the primary is allowed to assign to the worker at one time. None means
+            the number of jobs that the worker can run at once.
     """
 
     shard_id: ShardId
@@ -232,7 +238,10 @@ class RecallJobs:
 
 @dataclass(slots=True)
 class RunsObsolete:
-    """Notify a worker that its results for these jobs will be ignored, because the jobs were reassigned or finished."""
+    """A message in which a primary notifies a worker that it will ignore the worker's results for these jobs.
+
+    The jobs have already finished, or were assigned to another worker.
+    """
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -248,10 +257,11 @@ class CannotStop:
 
 @dataclass(slots=True)
 class WindowUpdate:
-    """A message from a worker that announces to a primary how many jobs the worker accepts at one time (`window`).
+    """A message in which a worker limits how many jobs a primary can assign to it at one time.
 
-    The number is the total for all shards of that primary. None means the number of jobs that the worker can run at
-    once.
+    Attributes:
+        window: The limit, in total for all shards of the primary. If None, the limit is the number of jobs that the
+            worker can run at once.
     """
 
     window: int | None
@@ -288,13 +298,14 @@ class AssignmentsMissing:
 
 @dataclass(slots=True)
 class QueryAssignments:
-    """Ask a member which jobs of a shard it is working on, and whether the shard has a new primary.
+    """A request that asks a member which jobs of a shard it is working on, and whether the shard has a new primary.
 
-    This message is called the *recovery query*. It is sent when the shard's primary has died, has come back, or has a
-    blocked event loop. The sender is either the old primary, or the backup that intends to take over.
+    This request is also called the *recovery query*. A backup sends it before it takes over from a primary that has
+    died or has a blocked event loop. A primary sends it after coming back to the cluster.
 
     Attributes:
-        next_index: The index of the first log entry that the sender lacks. Backups of earlier releases send 0.
+        next_index: The index of the first log entry that the sender lacks. Backups that run older zhero versions send
+            0.
     """
 
     ref: int
@@ -304,7 +315,10 @@ class QueryAssignments:
 
 @dataclass(slots=True)
 class ActiveAssignment:
-    """A job that another node has assigned to a worker. `report` is the result if the job has already finished."""
+    """A worker's description of one job that is currently assigned to it.
+
+    `report` is the result of the job, or None if the job has not finished.
+    """
 
     run: Run
     started: bool
@@ -313,25 +327,25 @@ class ActiveAssignment:
 
 @dataclass(slots=True)
 class ActiveAssignments:
-    """Reply to `QueryAssignments`: the jobs of the queried shard that are assigned to the sender.
+    """Reply to `QueryAssignments`: the jobs of the queried shard that are assigned to the replying member.
 
     Attributes:
-        into: The shard that has taken over the queried shard, if any.
-        more: Another part of the reply follows.
-        has_replica: Whether the sender has a copy of the shard `into`. The exact meaning depends on the case.
-            - If `into` is not the queried shard, there are two possibilities. Either the primary of `into` is also
-              gone, and the sender has a replica. Or the sender is the primary of `into`, has just come back, and is
-              still checking whether it keeps that shard.
-            - If `into` is the queried shard and the old primary sent the query, that primary has lost its last log
-              entries. The sender will send its replica to that primary.
-            - If `into` is the queried shard and another member sent the query, the sender is the primary. The sender
-              has at least as many log entries as that member.
+        into: The shard that now holds the jobs of the queried shard, or None if the member knows of no such shard.
+        more: Whether another part of the reply follows.
+        has_replica: Whether the replying member has a copy of the shard `into`.
     """
 
     ref: int
     assignments: list[ActiveAssignment]
     into: ShardId | None
     more: bool
+    # `has_replica` is set in four cases. In the first two, `into` differs from the queried shard:
+    # 1. The primary of `into` is gone too, and the replying member has a replica of `into`.
+    # 2. The replying member is the primary of `into`. It has just come back, and is still checking whether another
+    #    member has taken over that shard.
+    # In the other two, `into` is the queried shard:
+    # 3. The old primary sent the query, and has lost its last log entries. The replying member will send it a replica.
+    # 4. Another member sent the query. The replying member is the primary, and has at least as many log entries.
     has_replica: bool = False
 
 
@@ -339,10 +353,11 @@ class ActiveAssignments:
 class ShardMoved:
     """An announcement that all jobs of the shard `shard_id`, including running jobs, now belong to the shard `into`.
 
-    If the two ids are equal, a takeover of the shard was cancelled, and the existing primary continues.
+    If the two ids are equal, an attempt to take over the shard was cancelled, and the shard keeps its primary.
 
     Attributes:
-        more: The assignments have moved, but some of the other state has not arrived yet.
+        more: Whether the new primary has yet to merge some of the shard's other jobs. The jobs that are assigned to
+            workers have already been merged.
     """
 
     shard_id: ShardId
@@ -352,15 +367,15 @@ class ShardMoved:
 
 @dataclass(slots=True)
 class HandoffChunk:
-    """One chunk of a shard that the sender hands off to the receiver.
+    """A message with one piece of a shard, which the sender is transferring to the receiver.
 
     Attributes:
-        last: This chunk completes the shard.
+        last: Whether this is the last piece.
         at_ms: The current time on the sender's clock.
-        last_index: The index of the last log entry in the sender's replica. It is set only when a backup sends its
-            replica back to a primary that lost the end of its log.
-        replica_index: If not 0, the chunk is empty, and the receiver must use its own replica of the shard instead.
-            That replica is complete once it has the log entry with this index.
+        last_index: Normally 0. A backup sets this field when it sends its replica to a primary that has lost log
+            entries. The value is the index of the replica's last entry.
+        replica_index: Normally 0. Any other value means that `chunk` is empty, because the receiver already has a
+            replica of the shard. The receiver must use that replica, which must contain the log entry with this index.
     """
 
     shard_id: ShardId
@@ -384,12 +399,14 @@ class HandoffAccepted:
 
 @dataclass(slots=True)
 class HandoffRefused:
-    """Reply to a shard handoff: the receiving node cannot take the shard.
+    """Reply to a request to take over a shard: the replying node refuses the shard.
 
-    Either that node has left the cluster, or it was offered the delayed queue but is not the elected leader.
+    A node refuses every shard after it has left the cluster. It refuses the shard of delayed jobs unless it is the
+    elected leader.
 
     Attributes:
-        lacks_replica: The receiver could take the shard, but lacks the replica that the handoff refers to.
+        lacks_replica: True if the reason is a different one: the request asked the node to use its own replica of the
+            shard, but the node does not have that replica.
     """
 
     shard_id: ShardId
@@ -398,9 +415,9 @@ class HandoffRefused:
 
 @dataclass(slots=True)
 class OwnerAnnouncement:
-    """An announcement of the leader that manages the delayed jobs.
+    """A message that announces which member is the elected leader, the member that manages all delayed jobs.
 
-    The leader is the primary of the shard `shard_id`.
+    `shard_id` is the id of the shard of delayed jobs. The leader is `shard_id.primary`.
     """
 
     shard_id: ShardId
@@ -411,9 +428,9 @@ class OwnerAnnouncement:
 
 @dataclass(slots=True)
 class Rejected:
-    """The reply to a frame that comes from another cluster or from an incompatible version of zhero.
+    """A reply that rejects a frame (a batch of messages) without processing it.
 
-    The receiver does not process such a frame.
+    A node sends this reply if the frame comes from another cluster or from an incompatible version of zhero.
     """
 
     reason: str
@@ -455,15 +472,17 @@ Message = (
 
 @dataclass(slots=True)
 class Frame:
-    """All messages that one process sends to another in one loop iteration.
+    """A batch of all messages that one process sends to another process in one iteration of its event loop.
 
     Attributes:
-        to: The receiver; None if the sender does not know it yet, or if the frame is published to all members.
-        messages: Messages that may be lost.
-        reliable: Messages that arrive once and in order, in this frame or a retransmission. Only members use them.
-        first_sequence: The sequence number of the first reliable message; 0 if there is none.
-        ack: The sequence number of the last reliable message that the sender has received from the receiver; 0 if there
-            is none.
+        to: The receiver. None if the sender does not know the receiver's identity yet, or if the frame goes to all
+            members.
+        messages: Messages that are not retransmitted if the frame is lost.
+        reliable: Messages that are retransmitted until acknowledged, and are delivered once and in order. Only members
+            send such messages.
+        first_sequence: The sequence number of the first message in `reliable`; 0 if that list is empty.
+        ack: The sequence number of the last reliable message that has arrived in the opposite direction; 0 if none has
+            arrived.
     """
 
     sender: Incarnation

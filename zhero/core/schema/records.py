@@ -1,8 +1,7 @@
 """The state that a primary keeps for its jobs and schedules, and the `Chunk` type that transfers this state.
 
-A `Chunk` is a part of a shard. Snapshots for new backups, takeovers and handoffs all use chunks. In a chunk, each
-queued job is one `bytes` value that consists of a prefix (see `PREFIX_BYTES`) and the arguments. The header number in
-the prefix is an index into the chunk's own list of headers.
+A `Chunk` holds a part of a shard's state. Members exchange chunks to create a replica, and to move a shard to another
+primary.
 
 Timestamps are in ms on the clock of the primary that made the chunk. `Chunk.shifted` converts them to another clock.
 """
@@ -24,9 +23,10 @@ from .versions import NO_VERSION, Version
 from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
-"""The size of the prefix of a queued job. Such a job is stored as `bytes`: this prefix, and then the arguments.
+"""The size of the metadata that precedes the arguments when a queued job is stored as `bytes`.
 
-The prefix holds the header number (4 bytes), the enqueue time (6 bytes) and the due time (6 bytes; 0 if not delayed).
+The metadata has three fields: the index of the job's `Header` in a list of headers (4 bytes), the enqueue time (6
+bytes), and the due time (6 bytes; 0 if the job is not delayed).
 """
 
 
@@ -36,15 +36,15 @@ class JobRecord:
 
     Attributes:
         attempt: How many times the job has been started. This number is part of the fencing token.
-        tries: The number of finished runs that count against `retries`.
-        target: If the job is part of a broadcast, the only member that is allowed to run the job. If the job is in the
-            state DOUBTFUL, the unreachable primary that might have started the job.
-        keyed: For a dead letter, whether it had a custom id.
+        tries: The number of finished runs that count against the task's `retries` option.
+        target: For a job of a broadcast, the only member that is allowed to run the job. For a job in the state
+            DOUBTFUL, the unreachable primary that might have started the job.
+        keyed: For a dead letter, whether the application chose the job's id.
         crash_count: The number of members that died while they ran this job.
         ended_at_ms: For a dead letter, when its last run finished.
         checkpoint: The state that a run has saved for the next run.
-        params_version: The last replacement of the arguments.
-        progress_version: The last checkpoint or retry since that replacement.
+        params_version: The log position at which the job's arguments were last replaced.
+        progress_version: The log position of the job's latest checkpoint or retry with the current arguments.
     """
 
     job: JobId
@@ -97,7 +97,7 @@ class JobRecord:
 
 @dataclass(slots=True)
 class JobProgress:
-    """The progress that a job has made in another shard. The fields are those of `JobRecord`."""
+    """A job's checkpoint and attempt counts, as recorded by another shard. `JobRecord` documents the fields."""
 
     job: JobId
     version: Version
@@ -108,14 +108,13 @@ class JobProgress:
 
 @dataclass(slots=True)
 class InFlightBatch:
-    """The state shared by a group of jobs that were assigned to a worker together, each for the first time.
+    """The state that the primary keeps for a group of jobs that it has assigned to one worker together.
 
-    All these jobs have the same task and options.
-
-    The jobs share this object until their state changes again, which avoids one `JobRecord` per job. The primary does
-    not know whether the jobs have started.
+    The jobs have the same task and options, and none of them was assigned before. The primary does not know yet whether
+    they have started.
     """
 
+    # The jobs share this object until their state changes again, which avoids one `JobRecord` per job.
     header: Header
     enqueued_at_ms: int
     due_at_ms: int
@@ -124,11 +123,11 @@ class InFlightBatch:
 
 @dataclass(slots=True)
 class BroadcastState:
-    """The progress of a broadcast job.
+    """The progress of a broadcast job, which runs as one child job on each member.
 
     Attributes:
-        pending: For each unfinished job of the broadcast, the member that runs the job.
-        finished: The outcome on each member that has finished its job.
+        pending: For each unfinished child job, the member that runs it.
+        finished: For each member whose child job has finished, the outcome of that job.
     """
 
     pending: dict[JobId, Incarnation]
@@ -140,20 +139,21 @@ class ScheduleState:
     """The schedule of a periodic task.
 
     Attributes:
-        number: The number of the last scheduled run. With an interval, this is a counter that only increases. With a
-            cron expression, this is the time up to which all runs have been handled, and it can decrease if a clock was
-            far ahead.
+        number: For a task with an interval, the sequence number of the last scheduled run. For a cron task, the time up
+            to which all scheduled runs have been handled.
         due_at_ms: When the next run is due. Meaningless while `running` or `stopped` is set.
-        cron: The task's cron expression; empty if it has none, or if the expression is unknown.
-        is_new: The cron schedule has had no run yet, so `number` is only the time at which it was created.
-        definition_version: The last change of `frequency_ms`, `fixed_rate` or `cron`.
-        stopped_version: The last change of `stopped`.
-        numbering_version: The last switch between interval and cron, which restarts the numbering.
+        cron: The task's cron expression; empty if the task has none, or if the expression is unknown.
+        is_new: Whether this is a cron schedule that has had no run yet. If so, `number` is its creation time.
+        definition_version: The log position of the last change to `frequency_ms`, `fixed_rate` or `cron`.
+        stopped_version: The log position of the last change to `stopped`.
+        numbering_version: The log position of the last switch between an interval and a cron expression. Such a switch
+            resets `number`.
     """
 
     task: str
     frequency_ms: int
     fixed_rate: bool
+    # With an interval, the number only increases. With cron, it can decrease if a clock was far ahead.
     number: int
     due_at_ms: int
     running: JobId = NO_JOB
@@ -176,13 +176,13 @@ class ScheduleState:
 
 @dataclass(slots=True)
 class FinishedJob:
-    """A shard's notification to the engine that a job has just finished.
+    """A notification from a shard to the engine that a job has just finished.
 
     Attributes:
         record: The last state of the job.
         child_outcomes: For a broadcast job, the outcome on each member.
-        number: If a schedule created the job or its parent, the number of that scheduled run; otherwise 0.
-        evicted: The dead letter that was dropped to make space for this one.
+        number: For a job of a periodic task, the number of the scheduled run; otherwise 0.
+        evicted: An older dead letter that was deleted to make space when this job became a dead letter, or None.
     """
 
     record: JobRecord
@@ -195,30 +195,36 @@ class FinishedJob:
 
 @dataclass(slots=True)
 class FinishedBatch:
-    """A notification from a shard to the engine that several similar jobs have finished one after another.
+    """A notification from a shard to the engine that several jobs have finished one after another.
 
-    The jobs have the same task, options, worker and final status.
-
-    This is the common case, and it needs no object per job. Jobs of broadcasts and of periodic tasks use `FinishedJob`.
+    The jobs have the same task, options, worker and final status. Broadcast jobs and jobs of periodic tasks are
+    reported with `FinishedJob` instead.
 
     Attributes:
-        header: The shared header; None if the batch is empty.
-        outcomes: The outcome of each job. The results may differ.
-        records: The record of each job; empty if the jobs were assigned once and finished before the primary learned
-            that they had started.
+        header: The task and options of the jobs; None if the batch is empty.
+        outcomes: The outcome of each job. The return values can differ.
+        records: The `JobRecord` of each job, or an empty list if the primary never created records for these jobs.
     """
 
+    # Most jobs finish in such a batch, which needs no object per job.
     jobs: list[JobId]
     header: Header | None
     worker: Incarnation | None
     outcomes: list[Outcome]
     at_ms: int
+    # Jobs have no records if they were assigned only once, and finished before the primary learned that they had
+    # started.
     records: list[JobRecord] = field(default_factory=list[JobRecord])
 
 
 @dataclass(frozen=True, slots=True)
 class UniqueWindow:
-    """The end of the period during which new jobs with the deduplication `key` of a finished job are rejected."""
+    """The period after a job has finished in which duplicates of the job are still rejected.
+
+    Attributes:
+        key: The job's deduplication key.
+        until_ms: The end of the period.
+    """
 
     key: bytes
     until_ms: int
@@ -230,7 +236,7 @@ class StoredResult:
 
     Attributes:
         child_outcomes: For a broadcast job, the outcome on each member.
-        unique_window: How long the job blocks duplicates, or None if it does not.
+        unique_window: The period in which duplicates of the job are still rejected, or None if they are accepted.
     """
 
     job: JobId
@@ -261,26 +267,28 @@ class BroadcastRecord:
 
 @dataclass(slots=True)
 class Chunk:
-    """A part of a shard's state, in the form that is sent and stored.
+    """A part of a shard's state, in the form that is sent to other members and stored on disk.
 
     Attributes:
-        headers: The job headers, to which the jobs in `ready` and `delayed` refer by number.
-        ready: The ready jobs, in compact byte form.
-        delayed: The jobs that are due later, in compact byte form.
+        headers: The task names and options of the jobs. Each job in `ready` and `delayed` has an index into this list.
+        ready: The ready jobs, each encoded as `bytes` (see `PREFIX_BYTES`).
+        delayed: The jobs that are due later, each encoded as `bytes`.
         records: The unfinished jobs that are stored as `JobRecord` objects.
-        dead: Dead letters.
+        dead: The dead letters.
         broadcasts: The progress of each broadcast job.
         schedules: The schedules of periodic tasks.
-        occurrences: The job id, task name and run number of each unfinished job that a schedule has created.
-        keyed: The live jobs with custom ids, which must be remembered after the jobs finish.
+        occurrences: The job id, task name and run number of each unfinished job of a periodic task.
+        keyed: The unfinished jobs whose ids were chosen by the application.
         results: The stored outcomes of finished jobs.
-        keyed_ids: The finished jobs with custom ids, each with the expiry time of the id.
-        tombstones: The ids of recently finished jobs, each with its expiry time.
-        epoch: The epoch of the shard.
-        limiter_states: The states of the rate limits that allow jobs to start only at long intervals.
-        origins: For each job and dead letter, the id of the log and the index of the entry that enqueued it.
-        known_logs: The id and the last known index of each log that the shard has absorbed. See `jobs/lineage.py`.
-        progress: In an `Imported` entry, the newer progress of jobs that the shard already has.
+        keyed_ids: The application-chosen ids of finished jobs, each with the time until which the id is remembered.
+        tombstones: The ids of recently finished jobs, each with the time until which the id is remembered.
+        epoch: The shard's epoch, a counter that is part of fencing tokens.
+        limiter_states: The state of each rate limit that has a long interval between job starts.
+        origins: For each job, where it was enqueued: the id of a shard's log and the index of the entry in that log.
+        known_logs: For each log that was merged into this shard, the log's id and its last merged index (see
+            `jobs/lineage.py`).
+        progress: Newer checkpoints and attempt counts for jobs that the receiving shard already has. Set only in an
+            `Imported` log entry.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -317,10 +325,7 @@ class Chunk:
         return [*self.jobs, *others, *[job for job, *_ in self.occurrences], *[job for job, _ in self.keyed_ids]]
 
     def mentions(self, job: JobId) -> bool:
-        """Return whether the chunk has any data about `job`.
-
-        The job can appear as an unfinished job, a dead letter, a broadcast, a result or a scheduled run.
-        """
+        """Return whether the chunk contains `job` in any form, such as a queued job, a dead letter or a result."""
         others = [
             *[item.job for item in self.dead],
             *[item.job for item in self.broadcasts],
@@ -348,9 +353,10 @@ class Chunk:
     def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:
         """Return a copy of the chunk in which the at-most-once jobs are marked as possibly started by `primary`.
 
-        Use this when the primary became unreachable and may still be running. Jobs of periodic tasks are not marked,
-        because each side of a network partition creates these jobs independently.
+        Call this method if `primary` is unreachable but might still be running. Broadcast jobs and jobs of periodic
+        tasks are not marked.
         """
+        # Jobs of periodic tasks are exempt: each side of a network partition creates its own jobs for a schedule.
         occurrences = {job for job, _, _ in self.occurrences}
         doubtful: list[JobRecord] = []
 
@@ -411,13 +417,11 @@ class Chunk:
 
 
 def _shift_queued(queue: list[tuple[JobId, bytes]], offset_ms: int) -> list[tuple[JobId, bytes]]:
-    """Return a copy of `queue` in which `offset_ms` is added to the timestamps of each job.
-
-    Jobs that were enqueued together have the same timestamps, so these are converted only once.
-    """
+    """Return a copy of `queue` in which `offset_ms` is added to the timestamps of each job."""
     shifted: list[tuple[JobId, bytes]] = []
     old_prefix = new_prefix = b""
     for job, packed in queue:
+        # Jobs that were enqueued together have the same prefix, so convert that prefix only once.
         if packed[:PREFIX_BYTES] != old_prefix:
             old_prefix = packed[:PREFIX_BYTES]
             new_prefix = _shift_prefix(old_prefix, offset_ms)
@@ -444,7 +448,7 @@ def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
 
 
 def broadcast_outcome(children: list[Outcome]) -> Outcome:
-    """Combine the outcomes of a broadcast on all members into one outcome.
+    """Return the overall outcome of a broadcast job, given the job's outcome on each member.
 
     The broadcast succeeds if the job succeeded on every member that ran it.
     """

@@ -25,10 +25,10 @@ from .workflows import StepSpec
 
 @dataclass(slots=True)
 class NewStep:
-    """One step of a workflow to enqueue.
+    """One step of a workflow, as part of an `Enqueue` call.
 
-    `params` holds the encoded arguments, except those that are results of other steps. `Enqueue` describes the other
-    fields.
+    `params` holds the step's encoded arguments, without the arguments that other steps will produce. The fields
+    `priority`, `announce`, `function` and `definition` have the same meaning as in `Enqueue`.
     """
 
     task: str
@@ -42,28 +42,29 @@ class NewStep:
 
 @dataclass(slots=True)
 class Enqueue:
-    """Enqueue jobs of one task atomically: either all are accepted or none.
+    """A call that enqueues jobs of one task atomically: either all jobs are accepted or none.
 
     Attributes:
         jobs: The id and the encoded arguments of each job.
         priority: Overrides the task's priority, unless None.
         announce: Overrides the task's `announce` option, unless None.
-        delay_ms: How long from now the jobs are due; 0 means immediately.
-        keyed: The ids are custom ids. They are remembered after the jobs finish, so a repeated id creates no new job.
-        key: The custom id of a single job, as the caller wrote it.
-        function: The function that must run the jobs, if several functions have the same task name; empty means any of
-            them.
-        typed: Arguments that were entered on a command line, as text, by parameter name. The receiving node parses the
-            text with the task's annotations. If this field is not None, the arguments in `jobs` came from JSON, and
-            their strings are parsed too.
-        replaces: Only for `SCHEDULE_TASK`: whether this job replaces and cancels the existing job with the same `key`.
-        follows: The id of the job that makes this call. If set, `replaces` applies only while that job still has the
-            `key`.
+        delay_ms: The delay before the jobs are due; 0 means immediately.
+        keyed: Whether the application chose the job ids. Enqueueing such an id again creates no new job, even after the
+            first job has finished.
+        key: For a single job, the id that the application chose, as text.
+        function: The name of the function that must run the jobs. It matters only if several functions have the same
+            task name. If empty, any of these functions can run the jobs.
+        typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
+            according to the task's type annotations.
+        replaces: Whether to cancel the existing job that has the same `key`, and replace it with the new job. Only for
+            jobs of `SCHEDULE_TASK`.
+        follows: A condition for `replaces`. If set, the existing job is replaced only if it has this id.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
-        steps: For `WORKFLOW_TASK`: the steps of the workflow that the single job represents.
+        steps: If the call enqueues a workflow, the steps of the workflow.
         result_step: The number of the step whose result is the workflow's result; 0 means the last step.
-        definition: The caller's version of the task, as `Definition.text`; empty if the caller knows only its name.
+        definition: The version of the task's code in the calling process (`Definition.text`). Empty if the caller has
+            only the task's name.
     """
 
     task: str
@@ -74,8 +75,10 @@ class Enqueue:
     keyed: bool = False
     key: str = ""
     function: str = ""
+    # If this field is not None, the arguments in `jobs` came from JSON, and the node also parses their strings.
     typed: dict[str, str] | None = None
     replaces: bool = False
+    # The running job of a schedule passes its own id here when it enqueues the schedule's next job.
     follows: JobId = NO_JOB
     carried: CarriedHeaders = ()
     unique: UniqueRule | None = None
@@ -132,20 +135,20 @@ class StopTask:
 
 @dataclass(slots=True)
 class StartTask:
-    """Restart the schedule of a periodic task. The next occurrence is due one interval from now."""
+    """A call that restarts the stopped schedule of a periodic task. The next run is due one interval from now."""
 
     task: str
 
 
 @dataclass(slots=True)
 class PauseJobs:
-    """Pause or resume the jobs of a task in the whole cluster.
+    """A call that pauses or resumes the jobs of a task in the whole cluster.
 
     Attributes:
-        where: Encoded arguments. Only jobs with these values are affected.
+        where: Encoded argument values. The call affects only the jobs that have these values.
         for_ms: How long the jobs stay paused; 0 means until they are resumed.
-        is_lifted: Resume the jobs instead of pausing them.
-        typed: See `Enqueue.typed`.
+        is_lifted: Whether to resume the jobs instead of pausing them.
+        typed: Argument values from a command line, as unparsed text, by parameter name.
     """
 
     task: str
@@ -157,13 +160,13 @@ class PauseJobs:
 
 @dataclass(slots=True)
 class ListJobs:
-    """List the live jobs or the dead letters.
+    """A call that lists the unfinished jobs or the dead letters.
 
     Attributes:
         task: List only the jobs of this task.
-        dead: List dead letters instead of live jobs.
-        limit: Return this many jobs, ordered by `JobInfo.sort_key`; 0 returns all jobs in no particular order.
-        after: With `limit`, start after this sort key.
+        dead: List dead letters instead of unfinished jobs.
+        limit: Return at most this many jobs, ordered by `JobInfo.sort_key`; 0 returns all jobs in no particular order.
+        after: With `limit`, return only the jobs whose sort key is greater than this key.
         queue: List only the jobs in this queue; empty means all queues.
         text: List only the jobs that contain this text in their last error or in arguments that are not sensitive.
     """
@@ -178,12 +181,12 @@ class ListJobs:
 
 @dataclass(slots=True)
 class FindJob:
-    """Look up one live job or dead letter.
+    """A call that looks up an unfinished job or a dead letter by its id.
 
     Attributes:
-        key: If set, find the jobs of all tasks that have this custom id. Finished jobs are included, with the state
-            `JobState.ABSENT`.
-        stack: Also return the current stack trace if the job is running.
+        key: An application-chosen job id. If set, the call finds every job that has this id, whatever its task. It then
+            also finds finished jobs, and reports their state as `JobState.ABSENT`.
+        stack: Also return the job's current stack trace if the job is running.
     """
 
     job: JobId
@@ -198,12 +201,12 @@ class CountJobs:
 
 @dataclass(slots=True)
 class GetStats:
-    """Get the job counters (enqueued, succeeded and so on) that the members have accumulated since they started.
+    """A call that gets the job counters (enqueued, succeeded and so on) that the members have kept since they started.
 
     Attributes:
         per_member: Also return the counters of each member separately.
-        task: Return only this task's counters, with its per-minute history. "" returns the history of all tasks
-            together.
+        task: If set to a task name, return only that task's counters, and add its counts per minute. If set to "", add
+            the counts per minute of all tasks together.
     """
 
     per_member: bool = False
@@ -256,9 +259,9 @@ class Refusal(Enum):
     LEAVING = "leaving"
     DISK_FULL = "disk_full"
     NOT_PRIMARY = "not_home"
-    """A refusal reason that only members exchange: the caller must send the call to another member, now or soon."""
+    """A refusal reason: this member cannot handle the call now, because the job is moving to another primary."""
     NOT_ACCEPTED = "not_accepted"
-    """A refusal reason: the job was not replicated in time. The node still stores the job, so the job might run."""
+    """A refusal reason: the job was not replicated in time. The job is still stored on the node, and might run."""
     NO_MAJORITY = "no_majority"
 
 
@@ -273,8 +276,10 @@ class Accepted:
     """The answer to `Enqueue`: the jobs are stored and replicated as requested.
 
     Attributes:
-        jobs: The ids of the jobs. For a duplicate and for a periodic task, they can differ from the requested ids.
-        existed: The job already existed, either under the same custom id or as a duplicate.
+        jobs: The ids of the stored jobs. They can differ from the ids in the call if a job is a duplicate of an
+            existing job, or belongs to a periodic task.
+        existed: Whether the call found an existing job instead of creating one. The existing job has the same
+            application-chosen id or the same deduplication key.
     """
 
     jobs: list[JobId]
@@ -342,11 +347,11 @@ class MemberStats:
     """The statistics of one member since it started.
 
     Attributes:
-        tasks: The counters of each task, as in `Stats`.
-        durations: A histogram of run durations for each task; see `DURATION_BUCKETS_MS`.
-        backlog: For each task, the numbers of ready, paused and limited jobs, and the age of the oldest ready job in
-            ms. None if unknown.
-        waits: For each task, a histogram of how long jobs waited between their due time and their assignment.
+        tasks: The job counters of each task, by task name and counter name.
+        durations: For each task, a histogram of how long its jobs ran; see `DURATION_BUCKETS_MS`.
+        backlog: For each task, four numbers: the ready jobs, the paused jobs, the jobs that a concurrency or rate limit
+            blocks, and the age of the oldest ready job in ms. None if unknown.
+        waits: For each task, a histogram of how long its jobs waited for a worker after they were due.
     """
 
     member: MemberInfo
@@ -393,9 +398,9 @@ class ScheduleInfo:
     """A snapshot of a periodic task's schedule, for listings.
 
     Attributes:
-        due_in_ms: The time until the next run. None while a job of the task is running, while the schedule is stopped,
-            and while no member has the task.
-        cron: The task's cron expression, if it has one.
+        due_in_ms: The time until the next run. None if a job of the task is running, if the schedule is stopped, or if
+            no member has the task's code.
+        cron: The task's cron expression; empty if it has none.
         next_at_ms: The scheduled time of the next run of a cron task, in ms since the epoch; 0 if there is none.
     """
 
@@ -442,11 +447,12 @@ class ClusterStatus:
     """The answer to `GetStatus`: a snapshot of the cluster.
 
     Attributes:
-        missing: The tasks that have waiting jobs but are not defined on any member.
-        mixed: The tasks that members define differently.
-        pauses: The active pause rules.
+        missing: The names of the tasks that have waiting jobs but are not defined on any member.
+        mixed: The names of the tasks whose definition differs between members.
+        pauses: The rules that currently pause jobs.
         waits_ms: How long the oldest ready job has been waiting; 0 if no job is waiting.
-        limited: An upper bound of the number of jobs that each limit blocks, by limit name.
+        limited: For each concurrency or rate limit, by name, the number of jobs that the limit blocks. The numbers can
+            be too high, but never too low.
     """
 
     members: list[MemberStatus]
@@ -486,14 +492,18 @@ class ClientRequest:
 
 
 NOTIFICATION_REF = 0
-"""The request id (`ref`) of a notification that a node sends without a request. No client request has this id."""
+"""The request id (`ref`) that marks a node's message to a client as a notification instead of a reply.
+
+Clients never use this id for a request.
+"""
 
 
 @dataclass(slots=True)
 class ClientResponse:
-    """The answer to the client request `ref`. `more` means that another part of the answer follows.
+    """A node's answer to the client request with the id `ref`.
 
-    A node sends a response with `NOTIFICATION_REF` to notify its clients that it is shutting down.
+    `more` is True if another part of the answer follows. If `ref` is `NOTIFICATION_REF`, the message is not an answer.
+    It notifies the client that the node is shutting down.
     """
 
     ref: int

@@ -1,30 +1,28 @@
-"""Constants of schedules, and the numbering of their occurrences.
+"""Constants for the schedules of periodic tasks, and the numbering of scheduled runs.
 
-An occurrence is one scheduled run of a periodic task. Occurrences of an interval schedule are numbered consecutively.
-The number of a cron occurrence is its scheduled time.
+If a task has a fixed interval, its runs are numbered consecutively. If a task has a cron expression, the number of each
+run is the run's scheduled time.
 """
 
 from __future__ import annotations
 
 SCHEDULE_TASK = "runPlan"
-"""The built-in task that implements schedules created at runtime.
+"""The name of the built-in task that implements the schedules that an application creates at runtime.
 
-Each such schedule is one live job whose `key` is the schedule's name. The job runs at the scheduled time and enqueues
-its own successor.
+Each such schedule is stored as one job of this task, and the job's `key` is the schedule's name. The job runs at the
+scheduled time, and then enqueues a new job for the next scheduled time.
 """
 
 TIMESTAMP_NUMBER_MIN = 1 << 40
-"""The smallest run number that is a timestamp (in ms since the epoch).
+"""The threshold that distinguishes the run numbers of cron tasks from those of tasks with a fixed interval.
 
-Runs of cron tasks are numbered by their scheduled time. Runs of interval tasks are counted, and stay far below this
-value.
+A cron run is numbered by its scheduled time in ms since the epoch, which is at least this value. Runs with a fixed
+interval are numbered consecutively, so their numbers stay far below this value.
 """
+# No real interval is this short. A member whose zhero version has no cron support stores such a schedule, but never
+# runs it.
 CRON_FREQUENCY_MS = 1
-"""The special interval (`frequency_ms`) that marks a schedule as a cron schedule.
-
-No real interval is this short. A member that runs a zhero version without cron support stores such a schedule but never
-runs it.
-"""
+"""The special value of `frequency_ms` that means that a schedule uses a cron expression instead of an interval."""
 
 
 def scheduled_at_ms(number: int) -> int:

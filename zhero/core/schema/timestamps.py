@@ -4,10 +4,8 @@ from __future__ import annotations
 
 
 def deadline_after(now_ms: int, duration_ms: int) -> int:
-    """Return the earliest timestamp at which at least `duration_ms` will have passed since `now_ms`.
-
-    The clock is rounded down to whole milliseconds, so the result includes one extra millisecond.
-    """
+    """Return the earliest timestamp at which at least `duration_ms` will certainly have passed since `now_ms`."""
+    # `now_ms` is rounded down, so the real time can be almost 1 ms later. Add 1 ms so that the deadline is never early.
     return now_ms + duration_ms + 1
 
 
@@ -21,8 +19,6 @@ def earliest(*timestamps: int | None) -> int | None:
 
 
 def time_until(now_ms: int, at_ms: int) -> int:
-    """Return the milliseconds left until the deadline `at_ms`, or 0 if the deadline has passed.
-
-    The result does not include the extra millisecond that `deadline_after` adds for rounding.
-    """
+    """Return the milliseconds left until the deadline `at_ms`, or 0 if the deadline has passed."""
+    # Subtract the extra millisecond that `deadline_after` adds for rounding.
     return max(0, at_ms - now_ms - 1)

@@ -1,15 +1,16 @@
-"""Validation of values that peers send: numbers must be in range, and text must be safe to display.
+"""Validation of the values that peers send: numbers must be in range, and text must be safe to display.
 
-The codec checks only types. An authenticated member could still send a value that makes no sense, such as a task with
--7 backups. Such a value would break this node long after the message arrived, and would spread to other members. Every
-value that the node keeps is therefore checked here first. An invalid value is dropped, and a `PeerMisbehaved` event is
-emitted.
+The message decoder checks only types, so a peer could still send a meaningless value, such as a task with -7 backups.
+If the node stored that value, the node could fail much later, and could pass the value on to other members. The node
+therefore checks every value with these functions before it stores the value. It drops an invalid value and emits a
+`PeerMisbehaved` event.
 
-The checks add no per-job cost on the fast path: a log entry is checked as a whole, and chunks are rare.
+The checks are cheap, because they examine a log entry once and not once for each of its jobs. Snapshot chunks cost more
+to check, but are rare.
 
-Some errors cannot be detected in advance. If a message handler raises, the engine emits `misbehavior_event` and
-continues with the rest of the frame. If both members work correctly, such an exception is a bug in zhero, so it fails
-simulations and tests.
+The checks cannot find every error. If a message handler raises an exception, the engine reports the exception (see
+`misbehavior_event`) and continues with the next message. Simulations and tests treat such an exception as a bug in
+zhero.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ from .values import Header, JobState, Pause, Progress, TaskSpec
 from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
-"""The maximum total length of the parameter names in a task's list of sensitive parameters or in its `unique` rule."""
+"""The maximum total length, in characters, of the parameter names in a task's `sensitive` or `unique` option."""
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
 """The maximum length of the name of a concurrency or rate limit. The name can have the form `task(param)`."""
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
@@ -89,7 +90,8 @@ def are_valid_numbers(*numbers: int) -> bool:
 
 
 def _is_timestamp(at_ms: int) -> bool:
-    """Return whether `at_ms` is a plausible timestamp. A timestamp from another node's clock can be negative."""
+    """Return whether `at_ms` is in the valid range for a timestamp."""
+    # A timestamp that was converted from another node's clock can be negative.
     return -NUMBER_MAX <= at_ms <= NUMBER_MAX
 
 

@@ -21,9 +21,10 @@ from .workflows import StepSpec
 Scope = Literal["any", "all"]
 
 WorkKey = tuple[str, str]
-"""A (task name, task definition) pair. The pair determines which workers can run a job.
+"""A (task name, code version) pair that determines which workers can run a job.
 
-The definition identifies a version of the task's code (see `definitions.py`). An empty definition matches any version.
+`definitions.py` describes the code version. If the version is empty, a worker with any version of the task can run the
+job.
 """
 
 
@@ -37,25 +38,23 @@ class Header:
 
     Attributes:
         task: The name of the task.
-        scope: "any" if one member runs the job; "all" if every member does (a broadcast).
+        scope: "any" if one member runs the job; "all" if every member runs it (a broadcast).
         priority: From -100 to 100. Jobs with a higher priority are assigned first.
         announce: Whether to log when the job starts and finishes. Errors are always logged.
         result_ttl_ms: How long the outcome stays available after the job has finished.
         backups: How many replicas must exist before the job is accepted; None means the node's default.
-        once: The job runs at most once: a run that may have started is never repeated.
+        once: Whether the job must run at most once.
         sensitive: The names of the parameters whose values are redacted.
-        key: The job's custom id; empty if it has none, or if the id is longer than `KEY_MAX_LENGTH`. A job with a key
-            has its own header.
-        function: The function that the job was enqueued for, if several share the task name; empty means any.
-        carried: Name-value pairs that are stored with the job, such as a trace context. The pairs differ for each
-            enqueue call, so a header with such pairs is never shared between calls.
-        limits: The concurrency limits and rate limits of the job. They are enforced only in the shard of the delayed
-            queue.
-        unique: The deduplication key, or None. A job with such a key has its own header.
-        step: The job's role in a workflow, or None. Each step has its own header. If a step runs one job for each item
-            of a list, these jobs share the header.
-        definition: The version of the task's code in the process that enqueued the job, as `Definition.text`. It is
-            empty if the job was stored by zhero 0.2.0 or earlier.
+        key: The id that the application chose for the job. Empty if there is none, or if the id is longer than
+            `KEY_MAX_LENGTH`.
+        function: The name of the function that must run the job. It matters only if several functions have the same
+            task name. If empty, any of these functions can run the job.
+        carried: Name-value pairs that are stored with the job, such as a trace context.
+        limits: The concurrency limits and rate limits of the job.
+        unique: The job's deduplication key, or None.
+        step: The job's position in a workflow, or None.
+        definition: The version of the task's code in the process that enqueued the job (`Definition.text`). Empty if
+            zhero 0.2.0 or earlier stored the job.
     """
 
     task: str
@@ -69,6 +68,7 @@ class Header:
     key: str = ""
     function: str = ""
     carried: CarriedHeaders = ()
+    # Only the shard of the delayed queue enforces these limits.
     limits: tuple[LimitSpec, ...] = ()
     unique: UniqueKey | None = None
     step: StepSpec | None = None
@@ -77,11 +77,14 @@ class Header:
     @property
     def is_unshared(self) -> bool:
         """Whether this header belongs to a single enqueue call and cannot be reused for other calls."""
+        # These fields differ from one enqueue call to the next. Jobs of one call can still share a header, such as the
+        # jobs of a workflow step that runs once for each item of a list.
         return bool(self.key or self.carried or self.unique or self.step)
 
     @property
     def carried_bytes(self) -> int:
-        """The size of the name-value pairs in `carried`. This size counts towards the size of each job."""
+        """The size in bytes of the name-value pairs in `carried`, such as a trace context."""
+        # This size is added to the size of every job that uses this header.
         return carried_size(self.carried) if self.carried else 0
 
     @property
@@ -94,25 +97,25 @@ class Header:
 class TaskSpec:
     """The description of a task that a member advertises to its peers.
 
-    Do not rename the fields: members compare their task definitions by a hash that includes the field names.
-
     Attributes:
         frequency_ms: The interval of a periodic task; 0 if the task has no interval.
-        fixed_rate: The interval counts from the previous due time, not from the end of the previous run.
-        run_on_start: The first run is due immediately, not after one interval.
-        reenqueue_on_error: The schedule continues after a run fails.
+        fixed_rate: Whether the interval counts from the previous due time instead of from the end of the previous run.
+        run_on_start: Whether the first run is due immediately instead of after one interval.
+        reenqueue_on_error: Whether the schedule continues after a run fails.
         sensitive: The names of the parameters whose values are redacted.
-        version: If members define the task differently, the definition with the highest version is used.
-        function: The module and name of the task's function; empty if unknown. Two programs may use one task name.
-        cron: A cron expression with its time zone, such as `0 9 * * mon-fri Europe/Berlin`, or empty. Only the
-            `calendar` function that is passed to the engine interprets it.
-        jitter_ms: The maximum delay added to each run of a cron task. The actual delay is derived from a hash.
-        max_late_ms: A scheduled run is skipped if it would start later than this; 0 means that no run is skipped.
+        version: If members define the task differently, the cluster uses the definition with the highest version.
+        function: The module and name of the task's function; empty if unknown. It distinguishes tasks that have the
+            same name in different programs.
+        cron: A cron expression with its time zone, such as `0 9 * * mon-fri Europe/Berlin`, or empty.
+        jitter_ms: The maximum pseudo-random delay that is added to each run of a cron task.
+        max_late_ms: How long after its scheduled time a run can still start. A later run is skipped. 0 means no limit.
         limits: The concurrency limits and rate limits of the task's jobs.
         unique: The deduplication rule, or None.
-        definition: The code and parameters, as `Definition.text`; empty on members of zhero 0.2.0 or earlier.
+        definition: The version of the task's code and parameters (`Definition.text`). Empty if the member runs zhero
+            0.2.0 or earlier.
     """
 
+    # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
     name: str
     scope: Scope = "any"
     frequency_ms: int = 0
@@ -127,7 +130,9 @@ class TaskSpec:
     sensitive: tuple[str, ...] = ()
     version: int = 0
     function: str = ""
+    # Only the `calendar` function that is passed to the engine interprets the expression.
     cron: str = ""
+    # The actual delay is derived from a hash.
     jitter_ms: int = 0
     max_late_ms: int = 0
     limits: tuple[LimitSpec, ...] = ()
@@ -213,9 +218,9 @@ SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 
 
 class Disposition(Enum):
-    """The action to take after an attempt at a job has ended, such as retrying the job.
+    """What the primary must do with a job after an attempt has ended, for example retry the job or mark it as done.
 
-    The worker makes this decision, so the primary does not need the task's code.
+    The worker that ran the job chooses the value, because the primary might not have the task's code.
     """
 
     DONE = "done"
@@ -230,10 +235,10 @@ class Run:
     """One attempt at a job, with the data that the executor needs to run it.
 
     Attributes:
-        attempt: The number of this attempt, from 1. It always increases, so (epoch, attempt) is a fencing token.
-        tries: How many attempts count against `retries`, including this one.
+        attempt: The number of this attempt, starting at 1. Together with `epoch`, it forms the run's fencing token.
+        tries: How many attempts count against the task's `retries` option, including this attempt.
         number: For a periodic task, the number of the scheduled run; otherwise 0.
-        checkpoint: The encoded state that this run or an earlier one saved last; empty if there is none.
+        checkpoint: The encoded state that the job saved most recently; empty if the job has saved none.
     """
 
     job: JobId
@@ -252,8 +257,9 @@ class RunReport:
     """The result of one attempt at a job, as reported by the executor.
 
     Attributes:
-        delay_ms: For RETRY and SNOOZE, how long to wait before the next run.
-        pauses_limits: For SNOOZE, whether all jobs that share a limit with this job must also wait for `delay_ms`.
+        delay_ms: If the job must run again (RETRY or SNOOZE), how long to wait before the next run.
+        pauses_limits: Whether other jobs must also wait for `delay_ms`. This affects the jobs that share a concurrency
+            or rate limit with this job. Used only if the job postponed itself (SNOOZE).
     """
 
     job: JobId
@@ -343,14 +349,14 @@ class JobInfo:
         node: The member to which the job is assigned.
         parent: The id of the broadcast or workflow that the job belongs to; otherwise 0.
         number: For a periodic task, the number of the scheduled run; otherwise 0.
-        outcome: The outcome of the last finished attempt. This is the failure that caused a retry or a dead letter.
+        outcome: The failure of the last finished attempt, if the job was retried or is a dead letter.
         sensitive: The names of the parameters whose values must be redacted.
-        key: The job's custom id; empty if it has none.
+        key: The id that the application chose for the job; empty if there is none.
         ended_at_ms: For a dead letter, when its last run finished.
-        progress: The progress of the current run, or None if it has reported none.
-        waits_for: For a waiting workflow step, the task names of its dependencies. For a workflow, the task names of
-            its active steps.
-        carried: The headers that the job was enqueued with.
+        progress: The progress of the current run, or None if the run has reported none.
+        waits_for: The task names of the workflow steps that this job is waiting for. If the job represents a whole
+            workflow, these are the workflow's active steps.
+        carried: The name-value headers that were stored with the job, such as a trace context.
     """
 
     job: JobId

@@ -8,13 +8,14 @@ from typing import NamedTuple
 class Version(NamedTuple):
     """The position of a change in a shard's log.
 
-    Versions are Lamport timestamps. An import raises a shard's epoch above the epochs of both sides, so a change always
-    has a higher version than every change that its primary knew of.
+    Versions are Lamport timestamps: a change has a higher version than all changes that were applied before it.
     """
 
+    # When one shard is merged into another, the epoch is raised above the epochs of both shards. A new change therefore
+    # has a higher version than every earlier change in either shard.
     epoch: int
     log_index: int
 
 
 NO_VERSION = Version(0, 0)
-"""The version of state that has never changed, or that comes from zhero 0.2.0 or earlier."""
+"""The placeholder version for state that has never changed, or that was written by zhero 0.2.0 or earlier."""

@@ -6,15 +6,16 @@ from ..lazy_dataclass import dataclass
 from .ids import JobId
 
 WORKFLOW_TASK = "runFlow"
-"""The built-in task that represents workflows.
+"""The name of the built-in task whose jobs represent whole workflows.
 
-Each workflow is one delayed job of this task. The job finishes when none of the workflow's steps can run any more.
+Each workflow has one job of this task. That job finishes when none of the workflow's steps can run any more.
 """
 
 FAR_FUTURE_MS = 1 << 47
-"""A practically infinite delay. It keeps a workflow step from running while the step waits for other steps.
+"""A practically infinite delay, which keeps a workflow step stored without letting it run.
 
-A step that has succeeded also gets this delay, so that it stays in the shard with its result.
+A step gets this delay while it waits for other steps. A step also gets this delay after it has succeeded, because later
+steps need its result.
 """
 
 
@@ -41,11 +42,13 @@ class StepSpec:
         flow: The id of the job that represents the whole workflow. That job is step 0, and receives the workflow's
             result.
         number: The position of the step. A step can depend only on steps with lower numbers.
-        needs: The steps that must finish before this one starts.
-        inputs: The arguments that receive the results of those steps.
-        each: For a step that maps over a list, the parameter that receives one element; otherwise empty.
-        is_element: This job processes one element of such a list.
-        always: The step runs even if a dependency has failed. It then receives None in place of that result.
+        needs: The numbers of the steps that must finish before this step starts.
+        inputs: The arguments that receive the results of the steps in `needs`.
+        each: If the step runs once for each item of a list, the name of the parameter that receives the item; otherwise
+            empty.
+        is_element: Whether this job processes one item of that list.
+        always: Whether the step runs even if a step in `needs` has failed. The result of the failed step is then passed
+            as None.
         retries: Overrides the task's `retries` option, unless None.
         delay_ms: How long the step waits after its dependencies have finished.
     """
