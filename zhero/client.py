@@ -1,13 +1,15 @@
 """The `Client`, which sends calls to a running node without joining the cluster.
 
-The client finds a node in this user's runtime directory or at `join`, and stays connected to it. When that node stops
-or no longer replies, the client switches to another node, waiting for one to appear if necessary. Calls that the old
-node refused or never received are sent to the new node. A call that was in flight is sent again only if that is safe
-(`_can_retry_on_other_node`); otherwise it raises `NotReached`.
+The client connects to one node, which it finds through the `join` setting or this user's runtime directory. If that
+node stops or no longer replies, the client waits for another node and connects to it. Calls that the old node refused
+or never received are sent to the new node. A call that the old node might have executed is resent only if it is
+idempotent. Any other such call raises `NotReached`.
 
-The network may lose any message, so an unanswered call is resent to its node with the same reference and job ids, which
-the node deduplicates. A job can take any amount of time to finish, so the client sends `Hello` messages to check the
-node while it waits for a result. The client abandons the node when several of these messages in a row get no reply.
+The network may lose any message, so the client resends unanswered calls. A resent call has the same request id and job
+ids, which lets the node detect the repetition.
+
+Waiting for a job's result has no time limit. To detect a dead node during the wait, the client sends `Hello` messages
+as pings. The client stops using the node if several pings in a row get no reply.
 
 The connection belongs to the event loop on which the client was opened. Other threads use `ask_soon`.
 """
@@ -77,21 +79,25 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_midd
 from .views.log import sanitize_untrusted
 
 NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
-"""The types of calls that the client never resends, because a repeated call would get a different reply."""
+"""The types of calls that the client never resends, because they are not idempotent.
+
+For example, a second request to discard a dead letter would fail, although the first request succeeded.
+"""
 LONG_CALLS = (AwaitResult, CancelJob)
 """The types of *long calls*: calls whose reply arrives only when a job finishes."""
 LONG_CALL_RESEND_S = 20.0
-"""The interval at which the client resends a call that waits for a job to finish.
+"""The interval at which the client resends a request for a job's result, in case the reply was lost.
 
-The interval is shorter than the default `result_ttl`, so the node still has the result if its first reply was lost.
+The interval must be shorter than the default `result_ttl`. Otherwise the node could delete the result before the next
+request arrives.
 """
 HELLO_INTERVAL_S = 2.0
 UNANSWERED_HELLOS_MAX = 3
 """The number of consecutive unanswered `Hello` messages after which the client abandons the node."""
 LONG_CALL_RECONNECT_S = 30.0
-"""How long a call that waits for a job to finish keeps looking for a node while no node replies.
+"""How long the client tries to reconnect, if it loses its node while it waits for a job to finish.
 
-This is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
+The value is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
 """
 
 _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
@@ -99,7 +105,7 @@ _SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
-"""Enqueue calls share a network frame with other calls only if the job's arguments have at most this many bytes."""
+"""The maximum size of a job's arguments for which the enqueue call may share a network frame with other calls."""
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
@@ -122,7 +128,8 @@ class _InFlightCall:
 class _OpenBatch:
     """A batch of enqueue calls that the client has not sent yet.
 
-    Further calls with the same `batch_key` can join the batch until the asyncio task that sends it starts.
+    Until `task` starts to send the batch, compatible enqueue calls can be added to the batch. Calls are compatible if
+    `batch_key` returns the same key for them.
     """
 
     key: Hashable
@@ -158,20 +165,21 @@ def _is_small(call: Enqueue) -> bool:
 
 
 def _can_retry_on_other_node(call: Call) -> bool:
-    """Return whether it is safe to send a call to another node, although the first node may have executed it."""
+    """Return whether a call can safely be repeated on another node, even if the first node has already executed it."""
     # Different nodes recognize a repeated enqueue call only if the caller chose the job's id.
     return call.keyed if isinstance(call, Enqueue) else isinstance(call, _IDEMPOTENT)
 
 
 async def _resolve_addresses(endpoint: str, timeout_s: float) -> list[str]:
-    """Resolve the host name of an endpoint, and return one endpoint for each address.
+    """Resolve the host name of an endpoint, and return one endpoint for each IP address.
 
-    If the lookup fails, return only the original endpoint, so that the connection error that follows names it.
+    If the lookup fails, return a list with only the original endpoint.
     """
     try:
         async with asyncio.timeout(timeout_s):
             return await resolve(endpoint)
     except OSError:
+        # The connection attempt will then fail with an error that names the endpoint.
         return [endpoint]
 
 
@@ -335,7 +343,7 @@ class Client(Hub):
         self._thread.join()
 
     async def _serve(self, opened: concurrent.futures.Future[None]) -> None:
-        """Keep the client open in its background thread until it is closed. Used by the synchronous `with`."""
+        """Open the client and wait until it is closed. `with Client()` runs this coroutine in a background thread."""
         try:
             await self.__aenter__()
         except BaseException as error:
@@ -355,11 +363,10 @@ class Client(Hub):
             await asyncio.sleep(0)
 
     async def _switch_node(self, old: ClientConnection, pause_s: float = 0.0) -> bool:
-        """Search once for another node, to replace the connection `old`. Return whether the client has switched.
-
-        Concurrent callers share one search, so they resume in their original order.
-        """
+        """Try once to replace the connection `old` with a connection to another node. Return True on success."""
         if self._require_connection() is old:
+            # Concurrent callers wait for the same search task, which wakes them up in the order in which they began to
+            # wait.
             if self._search is None or self._search.done():
                 self._search = self._loop.create_task(self._reconnect(old, pause_s))
             search = self._search
@@ -369,7 +376,7 @@ class Client(Hub):
         return self._require_connection() is not old
 
     async def _switch_node_until(self, old: ClientConnection, until_s: float) -> bool:
-        """Search for another node until the deadline, and return whether the client has switched."""
+        """Keep trying to replace the connection `old` until the deadline. Return whether another node was found."""
         while self._loop.time() < until_s:
             if await self._switch_node(old, _SEARCH_PAUSE_S):
                 return True
@@ -392,7 +399,7 @@ class Client(Hub):
         self._close_if_unused(old)
 
     def _close_if_unused(self, connection: ClientConnection) -> None:
-        """Close the connection to a previous node as soon as no call is waiting for a reply on that connection."""
+        """Close `connection` if the client has switched to another node and no call awaits a reply on `connection`."""
         if connection is not self._connection and all(
             call_in_flight.connection is not connection for call_in_flight in self._in_flight.values()
         ):
@@ -426,10 +433,10 @@ class Client(Hub):
         )
 
     async def _list_candidates(self) -> list[_Candidate]:
-        """Return the addresses at which to look for a node.
+        """Return the addresses at which the client should look for a node.
 
-        These are the addresses in the `join` setting or, if that is empty, the addresses of the nodes that are
-        registered on this host. A registered node may no longer exist; the handshake detects that.
+        If the `join` setting is not empty, return its addresses. Otherwise return the addresses of the nodes that are
+        registered on this host. Some of these nodes may have stopped.
         """
         found: list[_Candidate] = []
         for cluster in self.settings.as_cluster().with_each_name():
@@ -504,7 +511,10 @@ class Client(Hub):
         task.add_done_callback(self._probes.discard)
 
     async def _probe_node(self, connection: ClientConnection, name: str) -> None:
-        """Check whether a node's port is closed. If it is, fail the calls sent to that node and stop using the node."""
+        """Check whether the node behind a lost connection has exited, by testing whether its port is closed.
+
+        If the node has exited, fail the calls that were sent to the node, and stop using the connection.
+        """
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
                 self._suspect_connection = self._dead_connection = connection
@@ -604,7 +614,11 @@ class Client(Hub):
             waiter.set_result(task.result())
 
     async def _ask_any_node(self, call: Call) -> Answer:
-        """Send a call to the current node, and retry it on other nodes while that is safe and time remains."""
+        """Send a call to the connected node, and return the answer.
+
+        If the node fails or is shutting down, repeat the call on another node, provided that repeating the call is safe
+        and its deadline has not passed.
+        """
         failed_at_s: float | None = None
         while True:
             connection = self._require_connection()
@@ -638,7 +652,7 @@ class Client(Hub):
                 return answer
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
-        """Return when the client stops looking for another node for a call that first failed at `failed_at_s`."""
+        """Return the deadline for finding another node that can handle `call`, which first failed at `failed_at_s`."""
         # A job may run for longer than several nodes live. So for a call that waits for a job, each reply from any node
         # extends the deadline.
         if isinstance(call, LONG_CALLS):

@@ -22,26 +22,22 @@ Level = Literal["ok", "warning", "problem"]
 MIN_VERSIONS = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
 """The oldest supported version of Python and of each library that zhero needs."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
-"""Thresholds for the clock difference between hosts: `zhero doctor` reports a warning above the first value.
+"""The clock differences between hosts above which `zhero doctor` reports a warning or a problem, respectively.
 
-Above the second value, it reports a problem. The difference matters because the node that accepts a job uses its own
-clock to convert `run_at` into a delay.
+A node uses its own clock to convert a job's `run_at` time into a delay. If that clock is wrong, the job runs at the
+wrong time.
 """
 DESCRIPTORS_BASE, DESCRIPTORS_PER_MEMBER = 64, 8
-"""The number of file descriptors that a node's process needs: a base amount, plus an amount for each member.
+"""The number of file descriptors that a node's process needs: a base number, and an extra number per member.
 
-A node itself uses about 20, plus 5 or 6 for each member. The rest is for the application.
+These values leave room for the application. zhero itself uses only about 20 descriptors, plus 5 or 6 per member.
 """
 FREE_WARNING_BYTES, FREE_PROBLEM_BYTES = 256 * 1024 * 1024, 16 * 1024 * 1024
-"""Thresholds for the free space on the journal's disk: `zhero doctor` reports a warning below the first value.
-
-Below the second value, it reports a problem. When the disk is full, a node frees a few MiB so that it can still record
-the jobs that are running.
-"""
+"""The free space on the journal's disk below which `zhero doctor` reports a warning or a problem, respectively."""
 HEADROOM_MEMBER_COUNT = 50
-"""`zhero doctor` warns if the limit on open files is too low for a cluster with this many members.
+"""A cluster size that `zhero doctor` plans for, even if the cluster is smaller now.
 
-The check applies even if the cluster is smaller now.
+The command warns if the limit on open files would be too low for this many members.
 """
 
 
@@ -93,7 +89,7 @@ class JournalDisk:
 
 @dataclass(frozen=True, slots=True)
 class NodeProbe:
-    """The result of contacting one endpoint.
+    """The result of `zhero doctor`'s attempt to contact a node at one endpoint.
 
     Attributes:
         error: The reason why the probe failed, or "" if the node replied.
@@ -103,7 +99,7 @@ class NodeProbe:
         version: The node's version of zhero.
         ahead_ms: The node's clock minus the local clock, or None if the node does not report its time.
         uncertainty_ms: The maximum measurement error of `ahead_ms`.
-        members: The names of the members that the node knows, by id, or None if it did not report them.
+        members: The node's member list as a mapping from id to name, or None if the node did not report the list.
         lagging: The names of members whose event loop is delayed.
         suspects: The names of members that the node suspects to be dead.
         silent: The names of members that did not reply to the node.
@@ -124,20 +120,20 @@ class NodeProbe:
 
 @dataclass(frozen=True, slots=True)
 class SetupState:
-    """The part of the information that `zhero doctor` can collect only if the settings are valid.
+    """What `zhero doctor` has observed about this host's configuration and nodes. Requires valid settings.
 
     Attributes:
         settings: The resolved settings.
-        cluster: The cluster, with its current name.
+        cluster: The cluster, with the name that its running nodes use.
         runtime_dirs: The directories through which nodes on this host discover each other.
-        entries: The node entries in those directories.
-        unreadable: The files in those directories that are not valid entries.
+        entries: The nodes' registration files in those directories.
+        unreadable: The files in those directories that are not valid registration files.
         bind_error: The reason why a node could not listen on the `bind` endpoint, or "".
-        seeds: The addresses of the `join` setting.
+        seeds: The addresses in the `join` setting.
         discovered: The names of further members that the probed nodes reported, by endpoint.
         results: The probe results, by endpoint. In a very large cluster, some endpoints are not probed.
-        journals: The journal disk, or None if there are no journals yet.
-        secret_warning: The reason why other users can read the secret file, or "".
+        journals: The free space on the disk that holds the journals, or None if there are no journals yet.
+        secret_warning: A warning that other users can read the secret file, or "".
     """
 
     settings: Settings
@@ -213,7 +209,7 @@ def evaluate(observations: Observations) -> list[Finding]:
         advice = "run chmod 600 on the file, unless it is mounted in a container that has no other users"
         findings.append(Finding("secret", "warning", setup.secret_warning, advice))
     findings += [
-        Finding("runtime file", "warning", f"{file} is not a valid node entry", "remove it")
+        Finding("runtime file", "warning", f"{file} is not a valid node registration file", "remove it")
         for file in setup.unreadable
     ]
     findings += [
@@ -305,7 +301,7 @@ def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
             "runtime directory",
             "warning",
             errors[0],
-            "a process that searches only this directory will not discover any node",
+            "nodes cannot register here, so a process that searches only this directory finds no node",
         )
     existing = [directory.path for directory in directories if directory.exists]
     if existing:
@@ -317,6 +313,7 @@ def _check_journal_disk(journals: JournalDisk) -> Finding:
     found = f"{journals.free_bytes // 1024**2:,} MiB are free at {journals.path}"
     if journals.free_bytes >= FREE_WARNING_BYTES:
         return Finding("journals", "ok", found)
+    # When the disk is full, a node frees a few MiB so that it can still record the jobs that are running.
     level: Level = "problem" if journals.free_bytes < FREE_PROBLEM_BYTES else "warning"
     return Finding("journals", level, found, "free some space: a node with a full disk refuses new jobs")
 
@@ -365,7 +362,9 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
         if not failed:
             return Finding(what, "ok", "responds" if len(tried) == 1 else f"all {len(tried)} addresses respond")
         found = f"{len(failed)} of {len(tried)} addresses do not respond: {summary}"
-        return Finding(what, "warning", found, "this is normal while those nodes start or stop")
+        return Finding(
+            what, "warning", found, "no action is needed if the nodes at these addresses are starting or stopping"
+        )
     if all(result.refused for result in failed.values()):
         advice = (
             "start a node at that address, or join a running node. A node that reaches no address in `join` starts "
@@ -421,9 +420,9 @@ def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Fi
 
 
 def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lagging: bool) -> Finding:
-    """Return a check result that names the likely reason why a known node does not respond."""
+    """Return a `zhero doctor` result that gives the likely reason why a node does not respond."""
     if is_lagging:
-        found = f"{endpoint} {result.error}; peers still receive its heartbeats, so its event loop is blocked"
+        found = f"{endpoint} {result.error}; the node still sends heartbeats, but its event loop is blocked"
         return Finding(
             f"node {name}",
             "problem",
@@ -463,7 +462,7 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
             "cluster",
             "warning",
             f"{summary}; {', '.join(silent)} did not reply to other members",
-            "check the logs of those members",
+            "check the logs of the members that did not reply",
         )
     lagging = sorted({name for result in responses for name in result.lagging})
     if lagging:
@@ -471,7 +470,7 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
             "cluster",
             "warning",
             f"{summary}; the event loop is lagging on {', '.join(lagging)}",
-            "check the logs of those members",
+            "check the logs of the lagging members",
         )
     return Finding("cluster", "ok", summary)
 

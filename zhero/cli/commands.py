@@ -74,7 +74,8 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
 def _return_value(result: object) -> object:
     """Return the value that a task's function returned, given the result of its job.
 
-    The result of a Django task's job is a dict that contains this value along with other details.
+    For a Django task, the job's result is a dict, and the value is one of its items. For any other task, the result is
+    the value itself.
     """
     match result:
         case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
@@ -260,11 +261,9 @@ def _note_more_pages(page: JobViews) -> None:
 
 
 def _queue_label(job: JobView) -> str | None:
-    """Return the text for a job's QUEUE column: the name of its queue, or "doubtful".
-
-    "doubtful" marks an at-most-once job that may already have started on a lost member. Such a job waits until the
-    member returns or an operator decides.
-    """
+    """Return the text for a job's QUEUE column: the name of its queue, or "doubtful"."""
+    # "doubtful" marks an at-most-once job that may already have started on a lost member. Such a job waits until the
+    # member returns, or until an operator retries or cancels the job.
     return "doubtful" if job.state == "doubtful" else job.queue
 
 

@@ -42,21 +42,22 @@ def doctor(args: argparse.Namespace) -> bool:
 
 
 def _resolve_settings(args: argparse.Namespace) -> Settings | str:
-    """Return the settings, or an error message if the environment or a configuration file is invalid.
+    """Return the settings, or an error message if an environment variable or a configuration file is invalid.
 
-    `zhero doctor` prints that message as the result of a check. An invalid command-line option raises `ConfigError`
-    instead, as in every other command.
+    Raises:
+        ConfigError: A command-line option is invalid.
     """
     try:
         resolve()
     except ConfigError as error:
+        # `zhero doctor` prints this message as the result of a check, and continues with the other checks.
         return str(error)
     names = ("cluster", "join", "secret_file", "insecure", "key_file", "allow")
     return resolve(**{name: getattr(args, name) for name in names})
 
 
 def _remove_stale_entries(observations: Observations) -> list[str]:
-    """Remove the runtime directory entries of dead nodes, and return the names of those nodes."""
+    """Remove the registration files that dead nodes left on this host, and return the names of those nodes."""
     if not isinstance(observations.setup, SetupState):
         return []
     stale, meeting = stale_entries(observations.setup), observations.setup.cluster.local_discovery()

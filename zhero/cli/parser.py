@@ -25,7 +25,9 @@ from ..views.redaction import redact_keys
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
 REFRESH_MIN_S, REFRESH_MAX_S = 0.1, 3600
-"""The minimum and maximum refresh interval of `zhero top`. There is a minimum because a refresh queries every member.
+"""The minimum and maximum refresh interval of `zhero top`.
+
+Each refresh queries every member, so a very short interval would put load on the cluster.
 """
 
 
@@ -134,7 +136,7 @@ def build_parser(version: str) -> Parser:
             target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
         _add_connection_options(command)
     for name, help_text in (
-        ("stop-task", "stop the schedule of a periodic task, even while the task is running"),
+        ("stop-task", "stop scheduling new runs of a periodic task; also works during a run"),
         ("start-task", "restart the stopped schedule of a periodic task"),
     ):
         command = add(name, help_text, f"zhero {name} say_hello")
@@ -267,8 +269,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--durability",
         metavar="LEVEL",
         help=(
-            "what accepted jobs must survive: `memory` writes nothing to disk, `process` (the default) survives a"
-            " crash, and `power` also survives a power loss"
+            "which failures accepted jobs survive on disk: `memory` writes nothing to disk, `process` (the default)"
+            " survives a process crash, and `power` also survives a power loss"
         ),
     )
     run.add_argument(

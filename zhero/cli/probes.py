@@ -1,7 +1,7 @@
-"""The probes of `zhero doctor`: they inspect this process, its settings and directories, and every known node.
+"""The probes of `zhero doctor`, which inspect this process, its settings and directories, and the cluster's nodes.
 
-The probes change nothing, and connect to nodes as an ordinary client. Every operation that could hang has a timeout.
-Failures are part of the result and are not raised, because finding them is the purpose of the command.
+The probes change nothing, and connect to nodes as an ordinary client. Every operation that could hang has a timeout. A
+probe that fails does not raise an exception. It records the failure in its result, so that the command can report it.
 
 Nodes are discovered from the runtime directory, from the `join` setting, and from the member lists of responding nodes.
 """
@@ -48,14 +48,14 @@ RECHECK_DELAY_S = 2.0
 """The delay before nodes that disagree on the member list are probed a second time."""
 PROBE_CONCURRENCY = 16
 NODES_MAX_COUNT = 500
-"""The maximum number of endpoints to probe in one pass."""
+"""The maximum number of node addresses that `zhero doctor` contacts in one round of probes."""
 
 
 def observe(settings: Settings | str) -> Observations:
-    """Run all probes.
+    """Inspect this host and the cluster for `zhero doctor`, and return the observations.
 
     Args:
-        settings: The resolved settings, or an error message if they are invalid.
+        settings: The resolved settings, or an error message if the settings are invalid.
     """
     versions = {
         "python": platform.python_version(),
@@ -152,7 +152,10 @@ def _process_exists(pid: int) -> bool:
 
 
 def _bind_error(endpoint: str) -> str:
-    """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
+    """Try to bind a socket to the endpoint and to the next port, which a node uses for heartbeats.
+
+    Return an error message if binding fails, and otherwise "".
+    """
     host, port = parse_endpoint(endpoint) or ("", 0)
     if port == PORT_MAX:
         return (
@@ -222,7 +225,10 @@ _KnownMembers = dict[str, tuple[str, str]]
 
 
 async def _probe_all(endpoints: Iterable[str], setup: SetupState) -> tuple[dict[str, NodeProbe], _KnownMembers]:
-    """Probe the endpoints concurrently. Return their results and the members that they report."""
+    """Contact the node at each endpoint concurrently.
+
+    Return the result for each endpoint, and all members that appear in the member lists of these nodes.
+    """
     tried = list(dict.fromkeys(endpoints))[:NODES_MAX_COUNT]
     limit = asyncio.Semaphore(PROBE_CONCURRENCY)
     known: _KnownMembers = {}

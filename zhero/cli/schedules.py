@@ -27,7 +27,7 @@ async def schedules(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_periodic_tasks(plans: Sequence[PlanView]) -> None:
-    """Print a table of the schedules that task definitions declare."""
+    """Print a table of the periodic tasks and their schedules."""
     show_table(
         ("PERIODIC", "RUNS", "ZONE", "NEXT"),
         [

@@ -1,11 +1,11 @@
 """Choose a node's public address, resolve host names, and probe whether anything listens at an endpoint.
 
-Names are resolved here, in the loop's thread pool. libzmq would block its only I/O thread, and with it the heartbeats,
-on a slow name server.
+Host names are resolved in the event loop's thread pool and not by libzmq. A slow name server would block libzmq's only
+I/O thread, which also sends the heartbeats.
 
-A probe is a plain TCP connection attempt. Only a *refused* connection is evidence that a listener is gone; a timeout, a
-missing route or a lack of descriptors proves nothing. A firewall can refuse connections too. For its own addresses a
-host can rule that out, because an address that has a listener cannot be bound.
+A probe is a plain TCP connection attempt. Only a *refused* connection suggests that the listening process is gone. A
+timeout or any other error proves nothing. However, a firewall can also refuse connections. For an address on this host,
+the probe therefore also tries to bind a socket to the address. Binding succeeds only if nothing listens there.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ LOCAL_PROBE_TIMEOUT_S = 0.25
 REFUSED_RETRY_S = 1.0
 """The delay before a refused connection is tried a second time, in case a firewall refused it only briefly."""
 RESET_RETRY_S = 0.01
-"""Delay before a new connection attempt, when the previous one was accepted and then reset."""
+"""The delay before a port is probed again, if the previous connection was accepted and then reset."""
 STRAGGLERS_S = 2 * RESET_RETRY_S
-"""How long `check_vacant` waits for its remaining connection tests after it has found a live node.
+"""How long `check_vacant` lets its other port probes continue after one probe has found a live node.
 
-That is long enough for a closed local port to refuse two connection attempts.
+The time is long enough to detect that a port on this host is closed, which can take two connection attempts.
 """
 ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""IP addresses that are used to look up the host's default route.
+"""IP addresses for finding this host's default route: zhero asks the system how it would reach them.
 
-They are reserved for documentation, so no host has a more specific route to them.
+These addresses are reserved for use in documentation and belong to no real network. The system therefore always chooses
+the default route for them.
 """
 RESOLVED_MAX_COUNT = 100
 """The maximum number of IP addresses that are used for one host name."""
@@ -45,7 +46,7 @@ RESOLVED_MAX_COUNT = 100
 
 @dataclass(frozen=True, slots=True)
 class PublicEndpoints:
-    """The endpoints at which peers reach a node. See `MemberInfo`."""
+    """The addresses that other nodes use to send messages and heartbeats to this node."""
 
     endpoint: str
     heartbeat_endpoint: str
@@ -55,17 +56,14 @@ class PublicEndpoints:
 def public_endpoints(
     inbox: str, heartbeat_endpoint: str, advertise: str | None, seeds: Iterable[str]
 ) -> PublicEndpoints:
-    """Return the endpoints at which peers reach this node's bound sockets.
-
-    A node that is bound to all interfaces must choose one address. In order of preference, it uses the local address of
-    the route to the first remote seed, the local address of the default route, any routable address of this host, or
-    the loopback address.
+    """Return the addresses that other nodes should use to send messages and heartbeats to this node.
 
     Args:
-        inbox: The bound endpoint for messages.
-        heartbeat_endpoint: The bound endpoint for heartbeats.
-        advertise: The `advertise` setting. Heartbeats use the next higher port. Port 0 keeps the bound ports.
-        seeds: The seed endpoints, with host names already resolved.
+        inbox: The endpoint to which the socket for messages is bound.
+        heartbeat_endpoint: The endpoint to which the socket for heartbeats is bound.
+        advertise: The configured address for messages, or None. Heartbeats use its port plus one. If its port is 0,
+            only its host is used, with the ports of the bound sockets.
+        seeds: The endpoints of the nodes to join, with host names already resolved.
     """
     host, port = parse_endpoint(inbox) or ("", 0)
     _, heartbeat_port = parse_endpoint(heartbeat_endpoint) or ("", 0)
@@ -82,7 +80,9 @@ def public_endpoints(
 
 
 def _own_address(bound: str, seeds: Iterable[str]) -> str:
-    """Return the address at which other hosts reach this one. `bound` is the wildcard address that was bound."""
+    """Choose the IP address that other hosts should use for a node that listens on the wildcard address `bound`."""
+    # In order of preference: the local address of the route to the first remote seed, the local address of the default
+    # route, any routable address of this host, and the loopback address.
     remote_hosts = [
         address[0] for address in map(parse_endpoint, seeds) if address is not None and not is_loopback(address[0])
     ]
@@ -200,11 +200,9 @@ async def probe_listener(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> P
 
 
 async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
-    """Return whether nothing listens at the endpoint any more.
-
-    A remote endpoint must refuse twice, `REFUSED_RETRY_S` apart, so that a firewall's brief refusal does not count.
-    """
+    """Return whether no process listens at the endpoint any more."""
     listener = await probe_listener(endpoint, timeout_s)
+    # The refusal might come from a firewall that blocks the port only briefly, so probe a second time.
     if listener is ProbeResult.REFUSED:
         await asyncio.sleep(REFUSED_RETRY_S)
         return await probe_listener(endpoint, timeout_s) is not ProbeResult.UNKNOWN
@@ -212,14 +210,15 @@ async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
 
 
 def can_bind_locally(endpoint: str) -> bool:
-    """Return whether the endpoint is on this host and a socket can bind to it, which proves that nothing listens there.
+    """Return whether the endpoint is on this host and a socket can be bound to it.
 
-    The test does not obstruct a process that starts listening there at the same time.
+    A result of True proves that no process listens at the endpoint.
     """
     host, port = parse_endpoint(connectable_endpoint(endpoint)) or ("", 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     if not is_ip(host) or not (is_loopback(host) or _address_towards(host, family) == host):
         return False
+    # This test does not prevent another process from starting to listen at the endpoint at the same time.
     try:
         with socket.socket(family, socket.SOCK_STREAM) as sock:
             if sys.platform != "win32":  # on Windows this option would take the address from its listener
@@ -231,13 +230,14 @@ def can_bind_locally(endpoint: str) -> bool:
 
 
 async def _refuses(endpoint: str) -> bool:
-    """Connect to the endpoint repeatedly, until it refuses the connection (True) or sends data (False).
+    """Return True if the endpoint refuses a TCP connection, or False if it accepts a connection and sends data.
 
-    An accepted connection alone does not prove that the process is alive. A killed process loses its listening socket
-    last, so the system can briefly still accept connections for it. A live libzmq socket always sends a greeting.
+    Connect again if a connection is closed before any data arrives.
     """
     host, port = parse_endpoint(endpoint) or ("", 0)
     loop = asyncio.get_running_loop()
+    # An accepted connection alone does not prove that the process is alive. A killed process loses its listening socket
+    # last, so the system can briefly still accept connections for it. A live libzmq socket always sends a greeting.
     while True:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as sock:
             sock.setblocking(False)
@@ -255,13 +255,15 @@ async def _refuses(endpoint: str) -> bool:
 async def check_vacant(
     endpoints: Sequence[str], timeout_s: float, sufficient: Collection[str] = ()
 ) -> list[bool | None]:
-    """Test all endpoints concurrently, and return True for each endpoint at which no process is listening.
-
-    The result for an endpoint is None if its test was stopped early.
+    """Probe all endpoints concurrently, to find those at which no process is listening.
 
     Args:
-        sufficient: Endpoints that end the testing early. If one of these endpoints seems to have a listener, the other
-            tests are stopped after `STRAGGLERS_S` seconds.
+        sufficient: If a process seems to listen at any of these endpoints, all unfinished probes are cancelled
+            `STRAGGLERS_S` seconds later.
+
+    Returns:
+        One value for each endpoint: True if no process listens there, False if a process may be listening, or None if
+            the probe was cancelled.
     """
     results: list[bool | None] = [None] * len(endpoints)
     limit = asyncio.timeout(None)

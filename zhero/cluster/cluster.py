@@ -1,9 +1,10 @@
 """The values that nodes, clients and `zhero doctor` must agree on: cluster name, seeds, runtime directory and keys.
 
-Only the settings create a `Cluster`, so every component uses the same values.
+A `Cluster` object holds these values. It is always created from the settings, so all components see the same values.
 
-zhero 0.1.0 named a cluster after the directory of the current release (see `project.py`), so nodes that have not been
-upgraded may run under a *former name*. While any of them runs, new nodes use that name too.
+The default cluster name changed after zhero 0.1.0 (see `project.py`). Nodes that have not been upgraded may still use
+the old default, which is called a *former name*. While such a node is running, new nodes use the former name too, so
+that they join the same cluster.
 """
 
 from __future__ import annotations
@@ -35,16 +36,16 @@ SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The name of a cluster, and the means to find and authenticate its members.
+    """The name of a cluster, and the information that is needed to find and authenticate its members.
 
     Attributes:
-        name: The cluster name. Only nodes and clients with the same name communicate.
+        name: The cluster name. Only nodes and clients with the same cluster name communicate.
         join: The endpoints of nodes to join. If empty, nodes are discovered on this host.
         runtime_dir: The directory for local discovery, or None for the user's default directories.
         secret: The shared secret. If None, the user's key on this host is used, unless `identity` or `insecure` is set.
-        former_names: The names that the cluster had before, newest first.
+        former_names: The default names that an older version of zhero gave to this cluster, newest first.
         name_origin: A description of where the default name came from, or "" if the name was set explicitly.
-        name_warning: The reason why the default name may group the wrong processes, or "".
+        name_warning: A warning that unrelated programs might get the same default name, or "".
     """
 
     name: str
@@ -64,9 +65,9 @@ class Cluster:
 
     @property
     def id_prefix(self) -> bytes:
-        """The required prefix of this process's node id, which is a hash of the process's public key.
+        """The bytes with which this process's node id must start: a hash of the process's public key.
 
-        The prefix is empty if the process has no key file.
+        The value is empty if the process has no key file.
         """
         return b"" if self.identity is None else self.identity.prefix
 
@@ -75,10 +76,10 @@ class Cluster:
         return LocalDiscovery(self.name, self.runtime_dir)
 
     def keyring(self, discovery: LocalDiscovery) -> Keyring:
-        """Return the keys for listening and connecting.
+        """Return the encryption keys that this process uses for incoming and outgoing connections.
 
         Raises:
-            ConfigError: This libzmq does not support encryption.
+            ConfigError: The installed libzmq does not support encryption.
             RuntimeDirInvalid: The user's key file cannot be created or read, or is not private.
         """
         if self.identity is not None:
@@ -88,12 +89,10 @@ class Cluster:
         return keyring_of(self.secret or discovery.own_secret(), self.name)
 
     def was_named(self, name: str) -> bool:
-        """Return whether `name` is a former name of this cluster.
-
-        A default cluster name has the form `<project>-<hash of the project's path>`. If this cluster has a default
-        name, the same name with any other hash also counts as a former name. Such a name might come from a release
-        directory that has since been deleted.
-        """
+        """Return whether this cluster may have had the name `name` in an earlier deployment."""
+        # A default cluster name has the form `<project>-<hash of the project's path>`. If this cluster has a default
+        # name, the same project with any other hash counts too. Such a name might come from a release directory that
+        # has since been deleted.
         title, _, path_hash = self.name.rpartition("-")
         is_default = (
             bool(self.name_origin)
@@ -102,16 +101,17 @@ class Cluster:
         return is_default or name in self.former_names
 
     def with_each_name(self) -> list[Cluster]:
-        """Return this cluster, followed by one copy for each of the cluster's former names."""
+        """Return a list of this object and one renamed copy for each name that the cluster had before."""
         return [self, *(replace(self, name=name, former_names=()) for name in self.former_names)]
 
     @asynccontextmanager
     async def lock_active_name(self) -> AsyncGenerator[Cluster]:
-        """Take the startup lock, and yield this cluster with the name that the running nodes on this host use.
+        """Choose the cluster name for a starting node, and hold a file lock for the duration of the `with` block.
 
-        Register the new node in the runtime directory inside the `with` block. Nodes that start together then choose
-        the same name. If the cluster never had another name, this method takes no lock and contacts no node.
+        Yield a copy of this object with the name that the running nodes on this host use. Register the new node inside
+        the `with` block, so that the next node to get the lock sees the chosen name.
         """
+        # Without former names, or with `join`, there is no name to choose: take no lock and contact no node.
         if not self.former_names or self.join:
             yield self
             return
@@ -119,9 +119,10 @@ class Cluster:
             yield await self.with_active_name()
 
     async def with_active_name(self) -> Cluster:
-        """Return a copy of this cluster that has the name that the running nodes on this host use.
+        """Return a copy of this object with the cluster name that the running nodes on this host use.
 
-        Those nodes might still use a former name of the cluster. If no node is running, return the cluster unchanged.
+        The running nodes might still use an older name of the cluster. If no node is running, return this object
+        unchanged.
         """
         if self.former_names and not self.join:
             for candidate in self.with_each_name():

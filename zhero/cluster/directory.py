@@ -2,13 +2,13 @@
 
     <runtime directory>/<cluster>/<node id>.json      mode 0600, in directories of mode 0700
 
-A directory needs no port, daemon or privilege, the system cleans it up, and its mode controls who may join. It must be
-private, or another user could plant endpoints in it. It serves one host and one network namespace, so containers that
-share a disk each need their own.
+Discovery through files needs no port, daemon or privilege, and the operating system cleans up the directory. File
+permissions control who may join. The directory must be private, because another user could otherwise register false
+endpoints. The registered endpoints are valid only in one network namespace, so each container needs its own directory.
 
-Entries are only hints, because a killed node leaves its file behind. Readers probe the endpoint, and remove an entry
-only if the connection is refused. Files are replaced atomically. Unreadable, oversized and invalid files are skipped,
-so that they cannot keep a node from starting.
+A killed node leaves its file behind, so a file does not prove that the node is running. A process that reads a file
+probes the endpoint, and removes the file only if the connection is refused. Files are replaced atomically. Unreadable,
+oversized and invalid files are skipped, so that they cannot keep a node from starting.
 """
 
 from __future__ import annotations
@@ -66,13 +66,11 @@ class NodeEntry:
 
 
 def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
-    """Return the runtime directories of this user on this host, without creating them.
-
-    By default there are several, because a user's processes can have different environments, and `$XDG_RUNTIME_DIR` is
-    deleted at the last logout. The last one is usually known to all of the user's processes.
+    """Return the directories in which this user's nodes on this host register themselves. Create no directory.
 
     Args:
-        override: The only directory to use. It defaults to `ZHERO_RUNTIME_DIR`, if that is set.
+        override: A directory to use instead of the default directories. If None, `ZHERO_RUNTIME_DIR` is used if it is
+            set.
     """
     chosen = override or os.environ.get("ZHERO_RUNTIME_DIR")
     if chosen:
@@ -83,6 +81,8 @@ def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
         user = getpass.getuser()
     else:
         user = str(os.geteuid())
+    # There are several default directories, because a user's processes can have different environments, and because
+    # `$XDG_RUNTIME_DIR` is deleted at the last logout. All of the user's processes usually find the last directory.
     sessions = os.environ.get("XDG_RUNTIME_DIR"), *(directory.format(user) for directory in STANDARD_DIRS[:1])
     own = [Path(directory) / "zhero" for directory in sessions if directory and _is_own(directory)]
     return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temp_dirs())]))
@@ -127,9 +127,7 @@ def format_endpoint(host: str, port: int) -> str:
 
 
 def connectable_endpoint(endpoint: str) -> str:
-    """Return an endpoint that a local client can connect to: a wildcard host such as 0.0.0.0 becomes the loopback
-    address.
-    """
+    """Return the endpoint with a wildcard host, such as 0.0.0.0, replaced by the loopback address."""
     host, port = parse_endpoint(endpoint) or ("", 0)
     return format_endpoint(ANY_HOST.get(host, host), port)
 
@@ -172,17 +170,13 @@ class Directory:
             raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {RUNTIME_DIR_HINT}") from error
 
     def has(self, entry: NodeEntry) -> bool:
-        """Return whether the node's registration file still exists.
-
-        The system may delete files in temporary directories.
-        """
+        """Return whether the node's registration file still exists."""
+        # The system may have deleted the file while cleaning up temporary directories.
         return os.path.lexists(self._file(entry.node))
 
     def entries(self) -> list[NodeEntry]:
-        """Return all entries, including those of dead nodes, oldest first.
-
-        Only changed files are read again, since even an idle node calls this every few seconds.
-        """
+        """Return the contents of all registration files, oldest node first. Files of dead nodes are included."""
+        # Even an idle node calls this method every few seconds, so only changed files are read again.
         previous, self._cache = self._cache, {}
         for file in _entry_files(self.path):
             version = _file_version(file)
@@ -195,13 +189,11 @@ class Directory:
         )
 
     def unreadable(self) -> list[Path]:
-        """Return the entry files that cannot be read or parsed."""
+        """Return the paths of the nodes' registration files that cannot be read or parsed."""
         return [file for file in _entry_files(self.path) if _read(file) is None and file.exists()]
 
     def remove_stale(self, entry: NodeEntry) -> None:
-        """Remove the registration file of a node that has stopped, unless the node has restarted and rewritten the
-        file.
-        """
+        """Remove the registration file of a stopped node. Keep the file if the node has restarted in the meantime."""
         file = self._file(entry.node)
         current = _read(file)
         if current is not None and current.boot == entry.boot:

@@ -1,10 +1,11 @@
 """Discovery of nodes on this host, through registration files (entries) in several runtime directories.
 
-This module keeps the entries and the user's secret key the same in all of those directories.
+A user's processes can have different default directories (see `directory.runtime_dirs`). This module therefore writes
+the registration files and the user's secret key to all of the directories. An unusable directory is skipped as long as
+another directory works.
 
-There are several directories, because a user's processes do not all know the same ones (see `directory.runtime_dirs`).
-A directory can disappear at logout or when temporary files are cleaned. Running nodes then restore it, starting with
-the key so that no other process generates a new one. An unusable directory is skipped as long as another one works.
+The system can delete a directory at logout or when it cleans up temporary files. Running nodes then recreate the
+directory. They restore the key first, because a process that finds no key would generate a different key.
 """
 
 from __future__ import annotations
@@ -42,10 +43,11 @@ class LocalDiscovery:
         return runtime_dirs(self._runtime_dir)
 
     def own_secret(self) -> Secret:
-        """Return this user's secret on this host, and store it in every directory that lacks one.
+        """Return the secret that this user's nodes on this host share, and copy it to each runtime directory that lacks
+        one.
 
-        Processes that used different directories may have generated different secrets. The result then contains all of
-        these secrets, and a secret that a registered node uses comes first.
+        If the directories contain different secrets, the result includes all of them. A secret that a registered node
+        uses comes first.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
@@ -68,10 +70,10 @@ class LocalDiscovery:
         self._for_each_directory(lambda path: self._directory(ensure_runtime_dir(path)).announce(entry))
 
     def restore(self) -> None:
-        """Recreate the key file and this node's entry wherever they are missing.
+        """Recreate the secret key file and this node's registration file in each runtime directory that has lost them.
 
         Raises:
-            RuntimeDirInvalid: Every directory is unusable or has a different key.
+            RuntimeDirInvalid: Every directory is unusable, or contains a key that differs from this node's key.
         """
 
         def restore_in(path: Path) -> None:
@@ -96,14 +98,15 @@ class LocalDiscovery:
             raise RuntimeDirInvalid(f"can't write {directories[-1] / LOCK_FILE}: {error.strerror}") from error
 
     def withdraw(self) -> None:
-        """Remove this node's registration files. Errors are ignored, because other nodes also remove outdated files."""
+        """Remove this node's registration files from the runtime directories, ignoring any errors."""
         if self._announced is not None:
+            # A failure is harmless, because other nodes also remove the files of stopped nodes.
             with contextlib.suppress(RuntimeDirInvalid):
                 self.remove_stale(self._announced)
             self._announced = None
 
     def entries(self) -> list[NodeEntry]:
-        """Return the latest entry of each node, including dead nodes, oldest first."""
+        """Return the latest registration of each node on this host, oldest node first. Dead nodes are included."""
         latest: dict[NodeId, NodeEntry] = {}
         for path in self.paths:
             for entry in self._directory(path).entries():
@@ -112,7 +115,7 @@ class LocalDiscovery:
         return sorted(latest.values(), key=lambda entry: (entry.started_at_ms, entry.node))
 
     def unreadable(self) -> list[Path]:
-        """Return the entry files that cannot be read or parsed."""
+        """Return the paths of the nodes' registration files that cannot be read or parsed."""
         return [file for path in self.paths for file in self._directory(path).unreadable()]
 
     def remove_stale(self, entry: NodeEntry) -> None:

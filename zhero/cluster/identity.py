@@ -1,22 +1,24 @@
 """Per-node key pairs with an allow list, as an alternative to one shared secret.
 
     key file    a node's 32-byte secret key, which never leaves its host
-    allow       the public keys of all nodes and clients that may take part; the same list everywhere
+    allow       the public keys of all nodes and clients that may connect; the same list on all hosts
 
-Each process listens and connects with its own key pair, so both ends of a connection know their peer. The first
-`PREFIX_BYTES` of a node id are a hash of its public key. The rest is random, because several processes may share a key
-file. An id therefore determines its key, and these rules apply:
+Each process uses its own key pair, so both ends of a connection can identify their peer. The first `PREFIX_BYTES` bytes
+of a node id are a hash of the node's public key. The remaining bytes are random, because several processes may share a
+key file. A node id therefore identifies one key, and zhero enforces these rules:
 
-- The sender id of an incoming frame must match the key that its connection has proved (the ZAP user id).
+- The sender id in an incoming frame must match the key with which the connection was authenticated (the ZAP user id).
 - A connection to a member uses the key that matches the member's id, whatever other members claim.
-- A member's heartbeats arrive on a socket for its key only, and their ids must match that key.
+- Heartbeats arrive on a separate socket for each key, and their sender ids must match that key.
 - A reply to a client must come from an id that matches the key to which the client connected.
 
 A member can still send false information about other members, but it cannot impersonate them.
 
-Rotating a key takes two restarts of all nodes: first with both public keys in the list, then, once the node uses the
-new key, without the old one. Clients also need a key file and an entry in the list. A process that knows only an
-address must try every key, so the list suits tens of nodes, not hundreds.
+Rotating a node's key takes two restarts of all nodes. First add the new public key to the allow list, and restart. When
+the node uses its new key, remove the old public key from the list, and restart again.
+
+Clients also need a key file and an entry in the allow list. A process that has only a node's address must try each
+allowed key until the connection succeeds. This is practical for tens of keys, but not for hundreds.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class Identity:
 
     @property
     def prefix(self) -> bytes:
-        """The hash of this public key. Every node that uses the key must have an id that starts with this hash."""
+        """The hash of this node's public key. The node's id must start with this hash."""
         return prefix_of(self.public)
 
     def keyring(self) -> Keyring:

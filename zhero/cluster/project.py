@@ -1,18 +1,19 @@
-"""Find the program's project and its deployment, and derive the default cluster name from them.
+"""Find the program's project directory, and derive the default cluster name from it.
 
-The *project* is the nearest directory, from the working directory upward, with a `pyproject.toml` or `zhero.toml`.
-Without one, it is the working directory. Services often start in "/", so in that case the search begins at the
-program's main file or its virtual environment.
+The *project* is the nearest directory, from the working directory upward, that contains a `pyproject.toml` or
+`zhero.toml`. If there is no such file, the project is the working directory. Services often have "/" as their working
+directory. For them, the search begins at the program's main file or its virtual environment.
 
-Deploy tools unpack each release into a new directory and then move a symbolic link. The cluster name and the journals
-must survive that, so they depend on the *deployment* path, which is the same for all releases:
+Deploy tools unpack each release into a new directory, and then point a symbolic link to that directory. The cluster
+name and the location of the journals must not change with each release. They are therefore derived from the
+*deployment* path, which is the same for all releases:
 
     release                                     deployment
     /srv/shop/releases/17                       /srv/shop
     /srv/shop/17, next to the link `current`    /srv/shop
     /srv/shop-17, next to the link `shop`       /srv/shop
 
-Symbolic links in paths are resolved, so all shells and services get the same result.
+Symbolic links are resolved, so the result does not depend on the path through which the program was started.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ TITLE_MAX_LENGTH = 60
 
 @dataclass(frozen=True, slots=True)
 class DeploymentPaths:
-    """The paths of a project that is deployed with one directory for each release.
+    """The paths of a project that is deployed with one directory for each release, such as `/srv/shop/releases/17`.
 
     Attributes:
-        path: The path that identifies the project, whichever release is running.
-        root: The directory that is kept when a new release is deployed.
-        releases: The project's directory in each existing release, starting with the running one.
+        path: A path that identifies the project and is the same for all releases, such as `/srv/shop`.
+        root: A directory above the releases, which is not replaced when a new release is deployed.
+        releases: The project's directory in each existing release, starting with the release that is running.
     """
 
     path: Path
@@ -78,8 +79,8 @@ class Project:
     def former_clusters(self, declared: str | None) -> tuple[tuple[Path, str], ...]:
         """Return the default cluster names that zhero 0.1.0 could have used for this program.
 
-        That version derived the name from the directory of each deployed release. Each item is `(directory, cluster
-        name)`.
+        zhero 0.1.0 derived the name from the directory of the deployed release, so each release had a different name.
+        The result has one `(directory, cluster name)` pair for each of these names.
         """
         current = self.deployment.path, self.cluster(declared)
         folders = [*self.deployment.releases, *([self.cwd] if self.cwd == ROOT != self.folder else [])]
@@ -143,7 +144,7 @@ def _find_project_root(start: Path) -> Path | None:
 
 
 def deployment_of(folder: Path) -> DeploymentPaths:
-    """Return the paths that describe how the project in `folder` is deployed.
+    """Return the release directories of the project in `folder`, and a path that is the same for all its releases.
 
     Deploy tools often give each release its own directory, such as `releases/17`. If `folder` is not inside such a
     directory, every returned path is `folder` itself.
@@ -205,13 +206,20 @@ def _list_releases(parent: Path, prefix: str) -> list[Path]:
 
 
 def _is_program_identifiable() -> bool:
-    """Return whether the program has a main file or is interactive. Return False for `python -c` and for piped code."""
+    """Return whether Python is running a script, a module or an interactive session.
+
+    Return False if the code comes from `python -c` or from a pipe.
+    """
     main = sys.modules.get("__main__")
     return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 
 
 def _program_folder() -> Path | None:
-    """Return the directory that holds the program's main file or top-level package, or else its virtual environment."""
+    """Return the directory that contains the program's main file or top-level package.
+
+    If there is no such directory, or other programs share it, use the location of the virtual environment. Return None
+    if there is no virtual environment either.
+    """
     main = sys.modules.get("__main__")
     file = getattr(main, "__file__", None)
     if file is not None:

@@ -1,18 +1,20 @@
 """Derive CurveZMQ keys from the cluster's shared secret, and manage secret files.
 
-    secret --> root (32 bytes) --> server key pair, client key pair, mark
+    secret --> root key (32 bytes) --> server key pair, client key pair, mark
 
-All nodes hold the same secret and derive the same keys. A listening socket authenticates with the server pair, and a
-connecting socket with the client pair. A generated secret is the root itself; a passphrase is turned into a root with
-scrypt. The *mark* identifies a secret without revealing it, so a member can announce which secret it listens with.
+All nodes have the same secret and derive the same keys. A listening socket authenticates with the server pair, and a
+connecting socket with the client pair. A generated secret contains the root key directly. A passphrase is converted to
+a root key with scrypt. The *mark* is a public identifier of a secret, with which a member can announce which secret it
+uses.
 
-Several secrets allow rotation without downtime: a node listens with the first, and accepts and connects with all.
+A node can have several secrets, which allows a secret to be replaced without downtime. The node's listening sockets use
+the first secret. The node can connect to, and accept connections from, peers that use any of the secrets.
 
-Without a configured secret, one is generated for this user on this host and stored as `.secret` (mode 0600) in the
-private runtime directory. That keeps out the host's other users too.
+If no secret is configured, zhero generates one for this user on this host. It is stored in the file `.secret` (mode
+0600) in the private runtime directory, so other users of the host cannot join the cluster.
 
-A secret proves membership, not identity: any holder can act as any member. See `identity.py` for per-node keys. Secrets
-never appear in a `repr`, and so never in logs or tracebacks.
+Any process that has the secret can impersonate any member. See `identity.py` for per-node keys, which prevent
+impersonation. A `repr` never shows a secret, so secrets do not appear in logs or tracebacks.
 
 References: CurveZMQ (rfc.zeromq.org/spec/26), ZAP (rfc.zeromq.org/spec/27), NaCl's curve25519xsalsa20poly1305.
 """
@@ -46,7 +48,7 @@ ROOT_BYTES = 32
 PASSPHRASE_MIN_LENGTH = 12
 SECRET_MAX_LENGTH = 1_000
 SECRETS_MAX_COUNT = 4
-"""The maximum number of secrets that can be configured at the same time. Changing to a new secret needs two."""
+"""The maximum number of cluster secrets that can be configured at once. Rotating a secret requires two."""
 FILE_MAX_BYTES = 16 * 1024
 KEY_FILE = ".secret"
 """The name of the file in the runtime directory that holds the user's secret.
@@ -54,7 +56,10 @@ KEY_FILE = ".secret"
 The name cannot conflict with a cluster's folder, because a cluster name never starts with a dot.
 """
 TOUCH_AFTER_S = 3600.0
-"""The interval at which a node refreshes the key file's timestamp, so that the system does not delete the file."""
+"""The interval at which a node updates the modification time of the key file.
+
+The file is in a temporary directory, where the operating system deletes files that look unused.
+"""
 DOMAIN = "zhero"
 
 _SCRYPT_COST, _SCRYPT_BLOCK = 2**15, 8
@@ -84,14 +89,14 @@ class Keys:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keyring:
-    """All encryption keys of a node or client, with the current keys first.
+    """All encryption keys of a node or client. The keys that it uses for incoming connections come first.
 
-    Each set of keys has a *mark*: a public identifier that does not reveal the keys. An empty keyring (`PLAIN`) means
-    no encryption.
+    Each set of keys has a *mark*: a public identifier that does not reveal the keys. An empty keyring (`PLAIN`)
+    disables encryption.
 
     Attributes:
-        is_per_node: Whether each key belongs to one node (see `identity.py`). A key's mark is then the prefix of that
-            node's ids.
+        is_per_node: True if each node has its own key pair (see `identity.py`), or False if all nodes share a secret.
+            With per-node keys, a node's id starts with the mark of its key.
     """
 
     keys: tuple[Keys, ...]
@@ -109,10 +114,9 @@ class Keyring:
 
     @property
     def allowed(self) -> dict[bytes, str]:
-        """A dict whose keys are the raw public keys of the peers that are allowed to connect to this process.
+        """The raw public keys of the peers that may connect to this process, each mapped to the key's identifier.
 
-        If each node has its own key, each value is the key's short public identifier (its mark). With a shared secret,
-        each value is "".
+        The identifier is "" if all nodes share one secret.
         """
         if self.is_per_node:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
@@ -121,8 +125,8 @@ class Keyring:
     def mark_of(self, node: NodeId, claimed_mark: str) -> str:
         """Return the public identifier (mark) of the encryption keys that `node` uses for incoming connections.
 
-        If each node has its own key, the identifier is the start of the node's id. With a shared secret, the node's own
-        claim, `claimed_mark`, is returned.
+        If all nodes share a secret, return `claimed_mark`, the identifier that the node has announced. If each node has
+        its own key, ignore `claimed_mark` and take the identifier from the start of the node's id.
         """
         return node.hex()[: len(self.mark)] if self.is_per_node else claimed_mark
 
@@ -131,7 +135,7 @@ class Keyring:
         return not self.is_per_node or (bool(mark) and node.hex().startswith(mark))
 
     def configure_server(self, socket: zmq.Socket[bytes]) -> None:
-        """Make the socket listen with the current keys. Call this before binding it."""
+        """Set the encryption keys for a socket's incoming connections. Call this method before binding the socket."""
         if not self.keys:
             return
         socket.setsockopt(zmq.CURVE_SERVER, 1)
@@ -179,9 +183,9 @@ def generate() -> str:
 
 
 def unmet_requirement(text: str) -> str | None:
-    """Return None if the secret is valid. Otherwise return the requirement that the secret does not meet.
+    """Return a description of the requirement that the secret `text` violates, or None if the secret is valid.
 
-    The text completes an error message such as "the secret must be ...". It never contains the secret.
+    The description completes the error message "the secret must be ...". It never contains the secret.
     """
     if text.startswith(PREFIX):
         return None if _parse_generated(text) is not None else "a complete key: this one was truncated or altered"
@@ -286,10 +290,10 @@ def permissions_warning(file: Path) -> str:
 
 
 def own_secret(*roots: Path) -> Secret:
-    """Return this user's secret on this host, generating it if needed, and store it in each directory that lacks it.
+    """Return the secret that this user's nodes on this host share. Generate the secret if it does not exist yet.
 
-    If the directories hold different secrets, return all of these secrets. No secret is replaced, because a running
-    node may be using it.
+    The secret is read from the directories `roots`, and is copied to each directory that has no secret. If the
+    directories contain different secrets, the result includes all of them.
 
     Raises:
         RuntimeDirInvalid: A key file cannot be created or read, or is not private.
@@ -303,6 +307,7 @@ def own_secret(*roots: Path) -> Secret:
             # agree on one key.
             write_key_file(file.parent, generate())
             texts = [_read_key(file)]
+        # Never replace an existing secret, because a running node may be using it.
         for file in files:
             if not os.path.lexists(file):
                 write_key_file(file.parent, texts[0])

@@ -1,11 +1,13 @@
 """Find the *seeds*: the endpoints to which a node sends join requests.
 
-If the `join` setting is given, its host names are resolved on every refresh, because a name (such as a headless
-Kubernetes service) can have many changing addresses. Otherwise the seeds come from the runtime directory. Entries of
-unknown nodes are probed, and removed if the connection is refused, which means that their node was killed.
+If the `join` setting is given, the seeds come from that setting. Its host names are resolved again at every refresh,
+because their addresses can change, as with a headless Kubernetes service.
 
-The seeds are refreshed often just after startup, when many nodes may start together, and then every
-`REFRESH_INTERVAL_S`.
+Otherwise the seeds are the nodes that are registered in the runtime directory. A registered node that is not in the
+member list is probed. If the connection is refused, the node was killed, and its registration file is removed.
+
+The seeds are refreshed often just after startup, when many nodes may start together. Later they are refreshed every
+`REFRESH_INTERVAL_S` seconds.
 """
 
 from __future__ import annotations
@@ -29,19 +31,11 @@ The name of a service often resolves only after its first node is ready.
 """
 SEEDS_MAX_COUNT = 1_000
 PROBE_BATCH_COUNT = 8
-"""How many of the nodes that are registered on this host are tested concurrently to see if they are still running.
-
-If a batch contains a live node, the remaining nodes are not tested before the next refresh. The test serves only to
-remove outdated registration files. Without this rule, many nodes that start together would each test all the others.
-"""
+"""The number of nodes on this host that are probed concurrently, to check whether they are still running."""
 OLDEST_COUNT, RANDOM_COUNT = 4, 4
-"""How many of the oldest local nodes, and how many randomly chosen local nodes, receive this node's join requests.
-
-A few nodes are enough, because each connection costs milliseconds of CPU time and only one node must accept the
-request. The random nodes help if the oldest nodes are stuck or run another version.
-"""
+"""How many of the oldest nodes on this host, and how many random ones, receive this node's join requests."""
 PROBE_CACHE_S = 30.0
-"""How long to wait before testing again whether a node on this host is still running, after a successful test."""
+"""How long a node on this host is assumed to be running after a successful probe, before it is probed again."""
 
 
 class Seeds:
@@ -77,10 +71,11 @@ class Seeds:
         self.has_older_local_node = False  # whether the last refresh found a local node that started earlier
 
     async def refresh(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
-        """Return the current seed endpoints, with host names resolved.
+        """Return the current endpoints to send join requests to, with host names resolved.
 
         Args:
-            known: The node id and boot time of each live member. Their entries are not probed.
+            known: The node id and boot time of each live member. These nodes are known to be running, so they are not
+                probed.
         """
         endpoints = await self._resolve_join() if self._join else await self._find_local_nodes(known)
         self._has_refreshed = True
@@ -123,6 +118,9 @@ class Seeds:
                     del others[entry.node, entry.boot]
                 elif is_gone is not None:
                     self._probed_at[entry.node, entry.boot] = now
+            # After a batch with a live node, leave the remaining nodes for the next refresh. Probing serves only to
+            # remove outdated registration files. Without this rule, many nodes that start together would each probe all
+            # the others.
             if not all(vacant):
                 break
         self.has_older_local_node = any(map(self._is_older, others.values()))
@@ -132,13 +130,13 @@ class Seeds:
         return (entry.boot, entry.node) < (self._boot, self._node)
 
     def _choose(self, entries: Iterable[NodeEntry], known: Collection[tuple[NodeId, int]]) -> list[NodeEntry]:
-        """Choose the local nodes to send join requests to: the oldest few, and a few at random.
-
-        Because every node chooses the oldest nodes, all nodes end up in one cluster.
-        """
+        """Choose the nodes on this host that receive join requests: the few oldest nodes, and a few random nodes."""
+        # All new nodes contact the same oldest nodes, which keeps them from forming separate clusters.
         candidates = sorted(
             (entry for entry in entries if (entry.node, entry.boot) not in known),
             key=lambda entry: (entry.boot, entry.node),
         )
+        # A few nodes are enough: only one node must accept the request, and each connection costs milliseconds of CPU
+        # time. The random nodes help if the oldest nodes are stuck or run another version.
         rest = candidates[OLDEST_COUNT:]
         return candidates[:OLDEST_COUNT] + self._rng.sample(rest, min(RANDOM_COUNT, len(rest)))

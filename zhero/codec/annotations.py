@@ -1,7 +1,8 @@
 """Adapters that let tasks take and return models, enums, paths and other annotated types.
 
-Such a value is sent as plain data and rebuilt by the receiver. Only the annotation decides which type is built, never a
-name from the wire. A job therefore contains only the types that `values` supports, and any process can read it.
+An adapter converts such a value to *plain data*, which consists of the basic types that the `values` module can
+serialize. The receiver rebuilds the value from the task's annotation, never from a class name in the message. Any
+process can therefore decode a job, even without the application's classes.
 
 | annotation                                   | sent as                                                  |
 |----------------------------------------------|----------------------------------------------------------|
@@ -11,7 +12,7 @@ name from the wire. A job therefore contains only the types that `values` suppor
 | `NamedTuple`                                 | a tuple                                                  |
 | any type that contains a pydantic model      | the output of pydantic's `TypeAdapter` (see `models`)    |
 | `TypedDict`, `list[...]`, `dict[...]`, ...   | the same container, with converted elements              |
-| subclass of a supported type                 | the base type; rebuilt if the result is equal            |
+| subclass of a supported type                 | the base type; rebuilt only if that gives an equal value |
 | union                                        | the first alternative that accepts the value             |
 
 Most annotations need no adapter, and their values are sent unchanged. A caller may pass plain data in place of a model,
@@ -75,7 +76,7 @@ class AnnotationScope:
         return eval(hint, dict(vars(sys.modules[self.module])) if self.module in sys.modules else {})
 
     def for_module(self, module: str) -> AnnotationScope:
-        """Return a scope for another module that shares this scope's adapter cache."""
+        """Return a new scope that looks up names in `module`, and that shares its adapter cache with this scope."""
         scope = AnnotationScope(module)
         scope.adapters = self.adapters
         return scope
@@ -101,7 +102,7 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
 
 
 def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether zhero can serialize at least one of the types in an annotation. `None` does not count."""
+    """Return whether the annotation allows at least one type, other than `None`, that zhero can serialize."""
     classes = classes_of(hint, scope)
     return any(
         _adapter_for_class(origin, (), scope) or supported_type(origin)
@@ -124,13 +125,13 @@ def unserializable_type_name(hint: Any, scope: AnnotationScope) -> str | None:
 
 
 def accepts_dict(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether a dict is a valid value for an annotation. This is also true for an annotation such as `Any`."""
+    """Return whether the annotation `hint` allows a dict as its value, as `dict`, `Mapping` and `Any` do."""
     classes = classes_of(hint, scope)
     return not classes or any(_is_subclass(origin, collections.abc.Mapping) for origin in classes)
 
 
 def classes_of(hint: Any, scope: AnnotationScope) -> list[type[Any]]:
-    """Return the classes that an annotation names."""
+    """Return the classes that an annotation allows, such as `[int, str]` for `int | str`."""
     return [origin for origin in alternatives_of(hint, scope) if origin is not None]
 
 
@@ -498,12 +499,12 @@ def list_of(adapter: Adapter | None) -> Adapter:
 
 
 def optional(adapter: Adapter) -> Adapter:
-    """Return an adapter that also accepts None."""
+    """Return an adapter that passes None through unchanged, and converts all other values with `adapter`."""
     return _UnionAdapter([type(None)], [adapter])
 
 
 def _matches_hint(value: object, hint: Any) -> bool:
-    """Return whether a value matches an annotation that needs no adapter."""
+    """Return whether `value` matches the annotation `hint`. The annotation must be one that needs no conversion."""
     if hint is Any or isinstance(hint, TypeVar):
         return True
     origin = typing.get_origin(hint) or hint

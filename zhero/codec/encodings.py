@@ -1,15 +1,18 @@
-"""Building blocks that convert typed values to msgpack data, and validate and convert it back.
+"""Building blocks for converting typed values to msgpack data, and for validating and decoding that data.
 
-An `Encoding` is a pair of closures for one type, composed from the encodings of its parts. `records` selects them from
-type hints. Function calls dominate the cost, so a record handles its plain and empty fields inline, and immutable
-values cache their last conversion (`cache_last`).
+An `Encoding` is a pair of functions, `pack` and `unpack`, for one type. The encoding of a container is built from the
+encodings of its elements. The `records` module chooses the encodings from type hints.
+
+Most of the time is spent on Python function calls. To save calls, fields that need no conversion are skipped, and the
+last conversion of an immutable value is cached (`cache_last`).
 
 Lists that grow with the number of jobs have compact encodings:
 
-- `ids`: one binary string with 17 bytes for each run of consecutive ids: the first id, and the number that follow.
-- `table`: an array of columns. A column whose values are all equal may be stored as one value, unless they are bytes,
-  which may be large.
-- `repeats`: an array in which nil repeats the previous element.
+- `ids`: one binary string, with 17 bytes for each range of consecutive ids. These bytes hold the first id and the
+  number of further ids in the range.
+- `table`: an array of columns. If all values in a column are equal, the value may be stored only once. Columns of
+  bytes, which may be large, are always stored in full.
+- `repeats`: an array in which nil stands for a copy of the previous element.
 
 Decoding checks every type, length and value, and raises only `WireError`, whatever the input.
 """
@@ -28,7 +31,8 @@ from ..errors import ZheroError
 RUN_MAX_COUNT = 32
 """The maximum number of consecutive job ids that are encoded together as one range.
 
-A range takes 17 bytes on the wire, so this limit bounds the memory that a small frame can occupy when it is decoded.
+A range always takes 17 bytes on the wire. Without a limit, a tiny frame could expand to a huge list of ids when it is
+decoded.
 """
 
 _ID_BYTES = 16
@@ -50,14 +54,17 @@ class WireInvalid(WireError):
 
 
 class Encoding(NamedTuple):
-    """The conversion of one type to and from msgpack data.
+    """The functions that convert values of one type to and from msgpack data.
 
     Attributes:
         pack: Converts a value to data that msgpack accepts. None if msgpack accepts the value unchanged.
         unpack: Validates data from msgpack and converts it to a value.
-        is_collapsible: Whether a table column of equal values may be stored once and decoded as one shared object.
-        raw_type: The type that msgpack must return, if that is the only check that `unpack` makes.
-        passthrough: A value that `pack` and `unpack` leave unchanged, so that callers can skip them for it.
+        is_collapsible: Whether a table column in which all values are equal may be stored as a single value. After
+            decoding, all rows then share one object.
+        raw_type: If set, `unpack` only checks that its input has this type. Callers can make this check themselves,
+            which is faster.
+        passthrough: A value, such as None, that needs no conversion. Callers can skip `pack` and `unpack` for this
+            value.
     """
 
     pack: Callable[[Any], Any] | None
@@ -251,12 +258,12 @@ def _row_unpacker(
 
 
 def cache_last(encoding: Encoding) -> Encoding:
-    """Wrap the encoding of an immutable type so that it caches its last conversion in each direction.
+    """Wrap the encoding of an immutable type so that `pack` and `unpack` each cache their most recent result.
 
-    This helps for values that rarely change, such as a frame's sender or a job's header. Each cache is one tuple that
-    is read and replaced atomically, so any thread may use it.
+    The returned encoding is thread-safe. Use it for values that rarely change, such as the sender of a frame.
     """
     pack_new, unpack_new = encoding.pack, encoding.unpack
+    # Each cache is one tuple that is read and replaced atomically, so it needs no lock.
     packed = unpacked = _SENTINEL, _SENTINEL
 
     def unpack(raw: Any) -> Any:
@@ -282,11 +289,13 @@ def cache_last(encoding: Encoding) -> Encoding:
 
 
 def tagged_list(numbers: Mapping[type, int], encoding_for: Callable[[type], Encoding], where: str) -> Encoding:
-    """Return the encoding of a list whose elements may be of different record types.
+    """Return the encoding of a list whose elements may be instances of different dataclasses.
 
-    Each element is encoded as its type id followed by its fields.
+    Each element is encoded as the numeric id of its class, followed by its fields.
 
-    The encoding of each record type is looked up only when that type occurs.
+    Args:
+        numbers: The numeric id of each class.
+        encoding_for: Returns the encoding of a class. It is called only for the classes that occur in a list.
     """
     by_number = {number: kind for kind, number in numbers.items()}
 
@@ -351,7 +360,10 @@ def list_of(encoding: Encoding, where: str) -> Encoding:
 
 
 def as_tuple(encoding: Encoding) -> Encoding:
-    """Derive the encoding of a variable-length tuple from that of a list, for values that must be hashable."""
+    """Return an encoding for variable-length tuples that uses the given list encoding.
+
+    Decoding returns a tuple, which is hashable, instead of a list.
+    """
     pack_list, unpack_list = encoding.pack, encoding.unpack
 
     def unpack(raw: Any) -> tuple[Any, ...]:
@@ -520,9 +532,9 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
 
 
 def jobs_table(encoding: Encoding) -> Encoding:
-    """Speed up the encoding of a list of `(job id, arguments)` pairs for the case that the list has only one job.
+    """Wrap the encoding of a list of `(job id, arguments)` pairs with a fast path for a list of one job.
 
-    In that case, the returned encoding makes 90% fewer function calls.
+    The fast path makes 90% fewer function calls.
     """
     pack_many, unpack_many = encoding.pack, encoding.unpack
     assert pack_many is not None

@@ -29,10 +29,10 @@ __all__ = ["VERSION", "WireCluster", "WireError", "WireInvalid", "WireVersion", 
 
 VERSION = 1
 ARRAYS_MAX_COUNT = 200_000
-"""The maximum number of arrays and maps in one frame.
+"""The maximum number of msgpack arrays and maps in one frame.
 
-An empty array is 1 byte on the wire but 72 in memory, and the garbage collector scans it repeatedly. A valid frame has
-only a few for each message, because lists of jobs are encoded as columns.
+The limit protects against malicious frames. An empty array takes 1 byte on the wire, but after decoding it takes 72
+bytes and slows down garbage collection. A valid frame needs only a few arrays for each message.
 """
 
 _MAGIC = b"zh"
@@ -40,11 +40,7 @@ _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
 _CONTAINER_MARKERS = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-"""The byte values that can start a msgpack array or map.
-
-The same values also occur inside strings and ids, so counting them gives an upper bound on the number of arrays and
-maps.
-"""
+"""The byte values that can start a msgpack array or map."""
 
 
 class WireVersion(WireError):
@@ -125,6 +121,8 @@ def decode(data: bytes, cluster: bytes) -> Frame:
 
 
 def _unpack_large(body: bytes) -> Any:
+    # These bytes also occur inside strings and ids, so their count is only an upper bound on the number of arrays and
+    # maps.
     if len(body) - len(body.translate(None, _CONTAINER_MARKERS)) <= ARRAYS_MAX_COUNT:
         return unpackb(body)
     remaining = ARRAYS_MAX_COUNT

@@ -78,10 +78,9 @@ class FunctionAdapter:
         self.is_result_plain = self._result_adapter is None
 
     def unserializable_result_type(self) -> str | None:
-        """Return the name of the function's return type if zhero can never serialize it, and otherwise None.
-
-        This method caches nothing, so it is safe to call while the function's module is still being imported.
-        """
+        """Return the name of the function's return type if zhero cannot serialize that type, and otherwise None."""
+        # This method can run while the function's module is still being imported. Some names in the annotations may not
+        # be defined yet, so nothing is cached.
         module = getattr(inspect.unwrap(self._function), "__module__", None)
         return unserializable_type_name(inspect.signature(self._function).return_annotation, AnnotationScope(module))
 
@@ -129,10 +128,11 @@ class FunctionAdapter:
         return plain
 
     def load_params(self, params: dict[str, Any]) -> dict[str, Any]:
-        """Convert received arguments to the types that the function expects.
+        """Convert received job arguments to the types that the function's annotations name.
 
         Raises:
-            ParamsUnfit: An argument does not match its annotation, because the sender had a different one or none.
+            ParamsUnfit: An argument does not match its annotation. The process that enqueued the job may have used
+                another version of the task, or only the task's name.
         """
         return self._convert(params, load_part)
 

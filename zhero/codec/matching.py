@@ -15,9 +15,9 @@ from .values import decode, encode
 
 
 def matches(params: bytes, where: bytes) -> bool:
-    """Return whether a job's encoded arguments contain every name and value in `where`.
+    """Return whether a job's arguments `params` contain every name and value in the filter `where`.
 
-    Return False if either cannot be decoded.
+    Both parameters are encoded dicts. Return False if either dict cannot be decoded.
     """
     wanted = _decode_dict(where)
     try:

@@ -198,10 +198,12 @@ def _to_plain(value: Any) -> Any:
 
 
 def _find_type_change(sent: Any, received: Any) -> str:
-    """Return an error message if serializing and rebuilding a pydantic model changed its class, and otherwise "".
+    """Return an error message if a pydantic model in `sent` has a different class in `received`, and otherwise "".
 
-    That happens to a subclass of the annotated model, and to union alternatives with the same fields.
+    `received` is the result of serializing and rebuilding `sent`.
     """
+    # The class changes if the value is a subclass of the annotated model, or if two models in a union have the same
+    # fields.
     if hasattr(_type_of(sent), "__pydantic_validator__") and _type_of(sent) is not _type_of(received):
         return ambiguous_type_message(sent, type_name(received))
     if isinstance(sent, Mapping) and isinstance(received, Mapping):

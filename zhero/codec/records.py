@@ -128,13 +128,11 @@ def _evaluate_hint(module: str, text: str) -> Any:
 
 @cache
 def _hints_of(kind: Any) -> dict[str, Any]:
-    """Return the type of each field of a dataclass or named tuple.
-
-    Many dataclasses have the same annotations, so each is evaluated only once. `get_type_hints` would evaluate them
-    every time.
-    """
+    """Return the type of each field of a dataclass or named tuple."""
     if not _is_record(kind):
         return get_type_hints(kind)
+    # Many dataclasses have the same annotations. `_evaluate_hint` evaluates each annotation only once, whereas
+    # `get_type_hints` would evaluate it for every class.
     return {name: _evaluate_hint(kind.__module__, text) for name, text in kind.__annotations__.items()}
 
 
@@ -148,10 +146,9 @@ def _compile_record(kind: Any) -> Encoding:
 
 
 def _with_success_fast_path(encoding: Encoding) -> Encoding:
-    """Wrap the encoding of `Outcome` with a fast path for successful jobs.
-
-    This case is frequent and cannot be cached, because every job that returns a value has its own `Outcome`.
-    """
+    """Wrap the encoding of a job's `Outcome` with a fast path for successful jobs."""
+    # Success is the most frequent case. `cache_last` would not help, because every job that returns a value has its own
+    # `Outcome`.
     pack_any, unpack_any, status, empty_result = encoding.pack, encoding.unpack, SUCCEEDED.status, SUCCEEDED.result
     assert pack_any is not None
     assert Outcome.__match_args__ == ("status", "result", "failure")  # A new field must be added below.

@@ -47,14 +47,14 @@ from .zones import load_zone, zone_key
 CONTAINER_MAX_DEPTH = 1024
 """The maximum nesting depth of lists and dicts, which is msgpack's own limit.
 
-Since version 1.2.4, msgpack preallocates at most 10,000 elements per level, so this also bounds what hostile input can
-allocate.
+The limit also bounds the memory that malicious input can make msgpack allocate in advance. Since version 1.2.4, msgpack
+preallocates at most 10,000 elements for each level of nesting.
 """
 EXTENSION_MAX_DEPTH = 8
-"""The maximum nesting depth of tuples and sets.
+"""The maximum nesting depth of tuples and sets in a job's arguments or result.
 
-Each level needs its own msgpack packer. If every level also contains lists of the maximum depth, these packers use 3
-MiB of C stack.
+Tuples and sets are encoded recursively, so the limit prevents a stack overflow. In the worst case, with deeply nested
+lists at every level, encoding uses 3 MiB of C stack.
 """
 
 SAME_HASH_MAX_COUNT = 100
@@ -111,12 +111,13 @@ def encode(value: object, name: str) -> bytes:
 
 
 def encode_all(values: Iterable[object], name: str) -> list[bytes]:
-    """Encode several values with one msgpack packer, because creating a packer costs as much as encoding a small value.
+    """Encode each of the values with msgpack. This is faster than calling `encode` for each value.
 
     Raises:
-        ParamsInvalid: One of the values cannot be sent.
+        ParamsInvalid: One of the values cannot be serialized.
     """
     items = [*values]
+    # Creating a packer costs as much as encoding a small value, so all values share one packer.
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:
         encoded = [*map(pack, items)]
@@ -235,7 +236,10 @@ _BUILT_FROM_FIELDS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
-    """Return `kind` if zhero can serialize that class, or else its nearest serializable base class, or else None."""
+    """Return the type as which zhero serializes instances of the class `kind`, or None if they cannot be serialized.
+
+    The result is either `kind` itself or its nearest serializable base class.
+    """
     if kind in _PLAIN:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
@@ -367,8 +371,8 @@ _EXT_MARKERS = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
 _BIN_AND_EXT_MARKERS = bytes(range(0xC4, 0xC7)) + _EXT_MARKERS
 """The byte values that can start a msgpack binary string or extension type.
 
-Even with `strict_types`, msgpack accepts some values that zhero does not support: `bytearray`, `memoryview` and
-`ExtType`. If the output contains none of these bytes, the input had no such value, and a slower check is skipped.
+msgpack encodes `bytearray`, `memoryview` and `ExtType` in these formats, but zhero must reject those types. The slow
+search for such values is needed only if the encoded data contains one of these bytes.
 """
 
 
@@ -385,9 +389,9 @@ def _are_flat(values: list[Any]) -> bool:
 
 
 def _is_supported(value: object) -> bool:
-    """Return whether a value is unchanged after it is encoded and decoded.
+    """Return whether zhero supports every part of a value, so that encoding and decoding preserve the value.
 
-    Call this only for a value that msgpack has already encoded, because this function does not detect cycles.
+    The value must not contain a reference cycle. A value that msgpack has encoded successfully has no cycle.
     """
     pending: list[Any] = [value]
     for item in pending:  # The list grows during the iteration.
@@ -410,14 +414,14 @@ def _is_supported(value: object) -> bool:
 
 @dataclass(slots=True)
 class _Location:
-    """A position within a nested value.
+    """The position of one element inside a nested value, for use in error messages.
 
     Attributes:
-        value: The object at this position.
-        step: The key or index that leads here from the parent, as display text.
-        parent: The enclosing position, or None at the root.
-        container_depth: The depth that counts against `CONTAINER_MAX_DEPTH`.
-        extension_depth: The depth that counts against `EXTENSION_MAX_DEPTH`.
+        value: The element.
+        step: The element's key or index in its container, as display text.
+        parent: The position of the container, or None for the outermost value.
+        container_depth: The nesting depth that is compared with `CONTAINER_MAX_DEPTH`, the limit for lists and dicts.
+        extension_depth: The nesting depth that is compared with `EXTENSION_MAX_DEPTH`, the limit for tuples and sets.
     """
 
     value: Any

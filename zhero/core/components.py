@@ -202,7 +202,7 @@ class Components:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def _handle_joined(self, now_ms: int) -> None:
-        """Resume the work that was postponed until this node had joined a cluster or started a new one."""
+        """Resume the postponed work, now that this node has joined a cluster or has started a new cluster."""
         self.placement.handle_joined(now_ms)
         self.calls.resume_deferred(now_ms)
 

@@ -1,10 +1,10 @@
-"""The handlers of the calls that the node's own process, clients and other members make.
+"""The handlers of API calls, such as enqueue and cancel. Calls come from the application, clients and other members.
 
 `calls.py` receives every call and passes it to a handler: `enqueue_calls.py`, `job_calls.py`, `schedule_calls.py` or
 `cluster_calls.py`. The handlers answer through `replies.py`.
 
 - `admission.py` checks new jobs against the limits and appends them to a shard.
-- `routing.py` forwards a call to the job's primary, or to the owner of the delayed queue.
-- `gather.py` sends a query to all members, each of which answers from `inspection.py`.
+- `routing.py` forwards a call to the job's primary, or to the elected leader, which owns the delayed queue.
+- `gather.py` sends a query to all members. Each member builds its answer with `inspection.py`.
 - `tasks.py` reacts to changes in the tasks that the members can run.
 """

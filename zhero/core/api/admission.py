@@ -1,13 +1,11 @@
 """Admission control: the only place where new jobs are checked against the limits and appended to a shard.
 
-Every check happens before anything is queued, and an accepted job is never refused later. Retries, scheduled runs,
-takeovers, handoffs and replicated entries bypass these checks. So a backup never refuses jobs: if it is nearly full and
-cannot be replaced, the primary refuses new jobs instead.
+All checks happen before a job is queued. An accepted job is not checked again when it is retried, replicated or moved
+to another node. Scheduled runs of periodic tasks are not checked either.
 
-Enqueueing the same job id twice adds only one job. This holds if the first job is unfinished, has finished recently, or
-is part of the same call. A caller that lost the answer can repeat the call, and gets `Accepted` even if the queue is
-now full or the task is gone. This also holds for shards that were recently handed off, and for shards that are still
-being imported.
+Enqueue calls are idempotent: a job is not added if this node has an unfinished or recently finished job with the same
+id. A caller that received no answer can therefore repeat its call. The repeated call is accepted even if the queue is
+now full or the task has been removed.
 """
 
 from __future__ import annotations
@@ -59,12 +57,14 @@ class Admission:
         key_of: KeyOf = key_of_bytes,
         signatures: Mapping[str, Definition] | None = None,
     ) -> None:
-        """Initialize the component.
+        """Initialize the admission checks for new jobs.
 
         Args:
-            incoming_shards: Returns the shards that this node has taken over but not fully imported yet.
+            incoming_shards: Returns the shards of other nodes whose jobs this node is still merging into its own
+                shards.
             key_of: Computes the deduplication key of a job.
-            signatures: For each task whose parameters differ between members, all parameters that any member has.
+            signatures: Maps a task's name to all parameters that the task has on any member. Only tasks whose
+                parameters differ between members are included.
         """
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
@@ -84,19 +84,14 @@ class Admission:
         self.is_closed = False  # The node accepts no more jobs.
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
-        """Remember a shard that this node has handed off to another member.
-
-        A caller can repeat an enqueue call after the handoff. The remembered job ids prevent duplicate jobs.
-        """
+        """Remember the job ids of a shard that was handed off to another member, to detect repeated enqueues."""
+        # A caller can repeat an enqueue call after the handoff. Without the old ids, its jobs would be added twice.
         self._handed_off.append((now_ms + TOMBSTONE_MIN_MS, shard))
         if len(self._handed_off) > HANDED_OFF_MAX_COUNT:
             self._handed_off.popleft()
 
     def expire(self, now_ms: int) -> None:
-        """Forget the shards that this node handed off long ago.
-
-        They were kept only to recognize repeated enqueue calls, and callers have stopped repeating those calls by now.
-        """
+        """Drop the expired copies of handed-off shards, which this node kept to detect repeated enqueue calls."""
         while self._handed_off and self._handed_off[0][0] <= now_ms:
             self._handed_off.popleft()
 
@@ -139,9 +134,10 @@ class Admission:
         return None
 
     def check_client(self, call: Enqueue) -> Refused | None:
-        """Return a refusal if a client enqueues new jobs while this node is shutting down, or else None.
+        """Return a refusal if this node is shutting down and a client's enqueue call has new jobs. Otherwise return
+        None.
 
-        After the refusal, the client tries another node.
+        A client that receives this refusal sends the call to another node.
         """
         return self._stopping_refusal() if self.is_draining and self._new_jobs(call.jobs) else None
 
@@ -153,9 +149,9 @@ class Admission:
         return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
     def validate_flow_steps(self, call: Enqueue) -> Refused | None:
-        """Validate the steps of a new workflow.
+        """Validate the steps of the workflow in an enqueue call, and return a refusal if a step is invalid.
 
-        Return a refusal, or None if they are valid or the call has no new workflow.
+        Return None if all steps are valid, if the call has no workflow, or if the workflow was already enqueued.
         """
         if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
@@ -193,12 +189,11 @@ class Admission:
         return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
-        """Append a workflow and all its steps to the log atomically, so that no replica has only a part of the
-        workflow.
-        """
+        """Append a workflow and all its steps to the shard's log as one atomic batch."""
         refused = self.check_capacity(len(call.steps) + 1, total_params_bytes(call), log)
         if refused is not None:
             return refused, 0
+        # The batch is atomic so that no replica can have only a part of the workflow.
         entries = list(flow_entries(call, self._header, now_ms))
         for entry in entries:
             log.append(entry)
@@ -246,6 +241,8 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
         if _exceeds(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
+        # A backup never refuses replicated jobs. If a backup is nearly full and cannot be replaced, the primary must
+        # refuse new jobs instead.
         backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
@@ -253,7 +250,7 @@ class Admission:
         return None
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
-        """Return those `jobs` whose ids are new to this node. If an id occurs twice, only its first job is returned."""
+        """Return the jobs whose ids this node has not seen before. If `jobs` repeats an id, keep only the first job."""
         # Fast path: no shard is moving.
         if len(jobs) == 1 and not (self._handed_off or self._outbox.pending_work.cluster):
             for log in self._shards.logs:
@@ -269,10 +266,8 @@ class Admission:
         return jobs[:] if len(new) == len(jobs) else list(new.items())
 
     def _known_ids(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
-        """Return the ids among `jobs` that this node already knows, as live or recently finished jobs.
-
-        The search covers the local shards, the shards that were recently handed off, and those that are being imported.
-        """
+        """Return the ids in `jobs` for which this node already has an unfinished or recently finished job."""
+        # Also search the shards that have just moved to another node, and the shards that are moving to this node.
         shards = [
             *[log.shard for log in self._shards],
             *[shard for _, shard in self._handed_off],
@@ -299,22 +294,19 @@ class Admission:
         return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
 
     def _definition_in_deploy(self, call: Enqueue) -> str:
-        """Return the description of the task's parameters that is stored with new jobs during a deploy.
+        """Return the task signature to store with the call's jobs, reduced to the parameters that the jobs really pass.
 
-        During a deploy, members can have different parameters for the same task. The result then lists only the
-        arguments that the jobs really pass, so members with old code still get the jobs that they can run.
-
-        At other times, jobs store the task's whole signature. That costs nothing per job, and keeps all jobs of a task
-        in one queue.
+        This method is used during a rolling deploy, while the task's parameters differ between members.
         """
+        # A job is assigned only to members whose task accepts the stored parameters. Leaving out the unused parameters
+        # lets members with old code run the job too. At other times, jobs store the task's whole signature, which costs
+        # nothing per job and keeps all jobs of a task in one queue.
         definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 
 def _exceeds(used: int, extra: int, limit: int) -> bool:
-    """Return whether `used + extra` exceeds `limit`, or `used` is already above `FULL_PERCENT` of the limit.
-
-    A backup also counts as full at `FULL_PERCENT`. Because the threshold is the same, a primary starts to refuse jobs
-    before the replicas of its jobs fill up the other members.
-    """
+    """Return whether `used + extra` exceeds `limit`, or `used` is already above `FULL_PERCENT` percent of `limit`."""
+    # A backup counts as full at `FULL_PERCENT` too. With the same threshold here, a primary starts to refuse jobs
+    # before the replicas of its jobs fill up the other members.
     return used + extra > limit or 100 * used // limit > FULL_PERCENT

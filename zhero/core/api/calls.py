@@ -1,8 +1,8 @@
-"""The entry point for calls from the node's own process, from clients and from other members.
+"""The entry point for API calls, such as enqueue and cancel, from the application, clients and other members.
 
-`Calls` passes each call to its handler. Until the node has joined the cluster and knows which shards it has, calls are
-deferred, except for cluster-wide queries. Deferred calls are subject to the same limits as queued jobs, and a call that
-exceeds these limits is refused.
+`Calls` passes each call to its handler. While the node is still joining the cluster or loading its shards, calls wait
+in a list. Only cluster-wide queries, such as job listings, are handled at once. The waiting calls are subject to the
+limits on the number and size of queued jobs. A call that exceeds these limits is refused.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from .schedule_calls import ScheduleCalls
 
 _OWNER_CALLS = (Enqueue, StopTask, StartTask)
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
-"""The frequent call types that the engine handles on a fast path, without running all of its components."""
+"""The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
 class Calls:
@@ -139,7 +139,8 @@ class Calls:
         }
 
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
-        """Handle a call from this process or a client, or defer it. The engine handles `Leave` itself."""
+        """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
+        # `Leave` calls never arrive here, because the engine handles them itself.
         pending_work = self._outbox.pending_work
         if type(call) not in _FAST_PATH_CALLS:
             pending_work.cluster = True
@@ -149,7 +150,7 @@ class Calls:
             self._entry_handlers[type(call)](caller, call, now_ms)
 
     def _must_defer(self, call: Call) -> bool:
-        """Return whether the call must wait until this node has joined and knows which shards it has."""
+        """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""
         majority = self._membership.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.has_lease and not self._admission.is_closed
@@ -188,7 +189,9 @@ class Calls:
             self._handle_forwarded(PeerCaller(sender, message.ref), message.call, now_ms)
 
     def handle_peer_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
-        """Pass a member's answer to the forwarded call or the cluster-wide query that waits for it."""
+        """Handle a member's answer to a call that this node forwarded, or to a query that this node sent to all
+        members.
+        """
         if not self.routing.handle_response(sender, message, now_ms):
             self._gather.handle_response(sender, message, now_ms)
             self._outbox.pending_work.cluster = True
@@ -207,7 +210,9 @@ class Calls:
     def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is responsible for it, and return whether the call was handled.
 
-        If `to_owner` is true, the owner of the delayed queue is responsible. Otherwise the job's primary is.
+        Args:
+            to_owner: True if the call is meant for the elected leader, which owns the delayed queue. False if the call
+                is meant for the primary of the job that the call names.
         """
         if to_owner:
             if not self._ownership.is_local:
@@ -228,8 +233,9 @@ class Calls:
         return self._shards.find_job(job) is not None or self._is_moving(job)
 
     def abandon(self, caller: Caller) -> None:
-        """Drop the state of a caller that no longer waits for an answer. Its deferred enqueue calls are still carried
-        out.
+        """Cancel the pending calls of a caller that no longer waits for answers.
+
+        Enqueue calls that were postponed until the node is ready are not cancelled.
         """
         self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
         self._waiters.remove(caller)
@@ -238,14 +244,20 @@ class Calls:
         self._cluster.forget_caller(caller)
 
     def resume_deferred(self, now_ms: int) -> None:
-        """Handle the deferred calls again, because the node has become ready or is leaving."""
+        """Process the calls that were postponed while this node was not ready.
+
+        Call this method when the node has become ready or starts to shut down.
+        """
         deferred, self._deferred = self._deferred, []
         self._deferred_count = self._deferred_bytes = 0
         for caller, call in deferred:
             self.handle_call(caller, call, now_ms)
 
     def reroute(self, caller: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
-        """Redirect a caller that waits for the result or the cancellation of `job` to the job's new primary."""
+        """Redirect a waiting call to the new primary of `job`, after the job has moved to another node.
+
+        The caller waits for the job's cancellation if `cancel` is true, and otherwise for the job's result.
+        """
         if isinstance(caller, PeerCaller):
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
@@ -270,15 +282,19 @@ class Calls:
         return self._replies.has_pending or bool(self._deferred) or self.routing.has_pending_changes
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
-        """Drop the calls of a departed member, and stop waiting for its answers."""
+        """Clean up after a member has left the cluster or died.
+
+        Drop the calls that the member sent to this node, and stop waiting for answers from the member.
+        """
         self._replies.forget_member(incarnation)
         self._waiters.forget_member(incarnation)
         self.routing.handle_member_removed(incarnation, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Send the forwarded calls again after this node has rejoined.
+        """Recover the pending calls after this node was declared dead and has rejoined the cluster.
 
-        Cluster-wide queries that are in progress are completed without the answers that are still missing.
+        Calls that this node had forwarded to other members are sent again. Cluster-wide queries are completed with the
+        answers that have arrived so far.
         """
         self.routing.reset_after_rejoin(now_ms)
         self._gather.reset_after_rejoin()

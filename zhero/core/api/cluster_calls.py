@@ -40,10 +40,10 @@ from .replies import Replies
 
 
 class ClusterCalls:
-    """The handlers of cluster-wide calls.
+    """The handlers of calls that involve every member, such as listing jobs or pausing a task.
 
     Args:
-        on_paused: Applies changed pause rules on this node.
+        on_paused: A callback that applies the pause rules on this node after they have changed.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class ClusterCalls:
         }
 
     def query(self, caller: Caller, call: Call, now_ms: int) -> None:
-        """Answer a query with the merged answers of all members."""
+        """Send a query, such as a job count, to all members, and reply to the caller with their merged answers."""
         if isinstance(call, ListJobs):
             if not (self._gather.is_listing(caller) or self._pages.is_sending_to(caller)):
                 self._list(caller, call, now_ms)
@@ -115,8 +115,9 @@ class ClusterCalls:
         self._pages.send(self._own_pages(call), add_page, now_ms)
 
     def pause(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
-        """Pause or resume jobs in the whole cluster, and answer the caller when the other members have received the
-        change.
+        """Pause or resume the jobs of a task on all members.
+
+        The caller gets its answer after the other members have received the change.
         """
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
@@ -128,7 +129,7 @@ class ClusterCalls:
                 caller,
                 Refused(
                     Refusal.PARAMS_INVALID,
-                    "cannot pause the jobs: the argument filter is too large or the duration is out of range",
+                    "cannot pause the jobs: the filter on job arguments is too large, or the duration is out of range",
                 ),
             )
         elif pauses.lacks_capacity_for(update):

@@ -1,8 +1,10 @@
 """The handler of `Enqueue` calls, which chooses the shard for new jobs.
 
-A job that can run now goes to this node's own shard. A job that needs a cluster-wide decision goes to the shard of the
-delayed queue. This applies to a job with a delay, a custom id, limits, a deduplication rule, a schedule or workflow
-steps. The caller receives `Accepted` once the job is replicated.
+An ordinary job goes to this node's own shard. A job that needs cluster-wide coordination goes to the *delayed queue*, a
+shard on the elected leader. A job needs coordination if it has a delay, a custom id, a rate or concurrency limit, a
+deduplication rule, a schedule or workflow steps.
+
+The caller receives `Accepted` once the job is replicated.
 """
 
 from __future__ import annotations
@@ -57,9 +59,9 @@ class EnqueueCalls:
         self._limits = limits
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Validate an enqueue call.
+        """Validate an enqueue call, and store its jobs on this node or forward the call to the elected leader.
 
-        Then add its jobs to the local queue, or forward it to the owner of the delayed queue.
+        The leader, which owns the delayed queue, gets the jobs that need cluster-wide coordination.
         """
         refused = self._admission.validate(call)
         if refused is None and type(caller) is tuple:
@@ -92,11 +94,10 @@ class EnqueueCalls:
             self._put(self._shards.own, caller, call, now_ms)
 
     def _can_relay(self, call: Enqueue) -> bool:
-        """Return whether this node, which is shutting down, can forward an enqueue call to the owner of the delayed
-        queue.
+        """Return whether this node can forward an enqueue call to the elected leader while this node shuts down.
 
-        The owner of that queue must be another member, and must be responsive and not stopping. The call must have only
-        new jobs, and must fit into a frame.
+        The leader must be another member that is responsive and is not shutting down. All jobs in the call must be new,
+        and the call must fit into one network frame.
         """
         owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
@@ -105,7 +106,10 @@ class EnqueueCalls:
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
     def enqueue_at_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Append the jobs of an enqueue call to the delayed queue. This node must be the owner of that queue."""
+        """Append the jobs of an enqueue call to the cluster's delayed queue.
+
+        Call this method only on the elected leader, which stores that queue.
+        """
         log = self._shards.delayed
         assert log is not None
         refused = self._admission.validate(call) or self._admission.validate_flow_steps(call)
@@ -124,12 +128,10 @@ class EnqueueCalls:
             self._put(log, caller, call, now_ms)
 
     def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Enqueue the next job of a schedule that was created at runtime, and cancel the schedule's previous job.
-
-        Normally the running job of such a schedule makes this enqueue call. The call is refused if the running job was
-        replaced or cancelled in the meantime.
-        """
+        """Enqueue the next job of a user-created schedule, and cancel the schedule's previous job."""
         previous, (job, _) = log.shard.find_schedule_job(call.key), call.jobs[0]
+        # Normally each job of the schedule enqueues the next job while it runs (`call.follows` is the running job).
+        # Refuse the call if the running job was replaced or cancelled in the meantime.
         if (call.follows and previous not in (call.follows, job)) or (
             previous is not None and previous == call.follows and log.shard.records[previous].cancel_requested
         ):
@@ -141,7 +143,7 @@ class EnqueueCalls:
                 self._job_calls.cancel_now(log, previous, now_ms)
 
     def _put(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> bool:
-        """Append the jobs to the log and answer the caller. Return whether any job is new."""
+        """Append the jobs of an enqueue call to the log, and answer the caller. Return whether any job was added."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
@@ -157,7 +159,7 @@ class EnqueueCalls:
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
         """Handle an enqueue call for a periodic task by starting the task's schedule.
 
-        The answer contains the id of the next scheduled run, not the id in the call.
+        The job id in the call is ignored. The answer contains the job id of the task's next scheduled run.
         """
         if len(call.jobs) > 1:
             return Refused(Refusal.PARAMS_INVALID, f"task {call.task} is periodic: it can be enqueued only once")

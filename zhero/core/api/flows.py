@@ -59,11 +59,9 @@ def total_params_bytes(call: Enqueue) -> int:
 
 
 def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
-    """Yield the log entries that enqueue a workflow atomically.
+    """Yield the log entries that enqueue a workflow as one atomic batch.
 
-    The first entry is the job that represents the whole workflow. One entry for each step follows. Steps without
-    dependencies can start at once. Every other job gets a practically infinite delay, which ends when the job's
-    dependencies have finished.
+    The first entry adds the job that represents the whole workflow. Each further entry adds one step.
     """
     ((flow, params),) = call.jobs
     last = len(call.steps)
@@ -86,6 +84,8 @@ def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
                 definition=definition.text if new_step.definition else "",
             )
         )
+        # A step without dependencies can start at once. Any other step gets a practically infinite delay, which is
+        # ended when its dependencies have finished. The job for the whole workflow waits in the same way.
         due_at_ms = (
             now_ms + FAR_FUTURE_MS if step.needs else deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         )

@@ -1,10 +1,10 @@
-"""Cluster-wide queries: send a call to all members and merge their answers.
+"""Cluster-wide queries, such as job listings: send a query to all members and merge their answers.
 
-Each shard is covered by the answer of its primary. The answers are merged when every member has answered or left, or
-after `Profile.answer_ms`. The merged answer names the members that did not reply.
+Each member reports the jobs of the shards for which it is the primary. A query is complete when every member has
+answered or left, or after the timeout `Profile.answer_ms`. The merged answer names the members that did not reply.
 
-At most `QUERIES_MAX_COUNT` queries are open. For any further query, this node answers alone and lists all other members
-as unreachable.
+At most `QUERIES_MAX_COUNT` queries can be in progress. A further query is not sent to the other members: it gets only
+this node's answer, which lists the other members as unreachable.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
 
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
-"""The types of calls that every member answers."""
+"""The types of calls that are sent to every member of the cluster, and whose answers are merged."""
 QUERIES_MAX_COUNT = 10_000
 
 
@@ -55,7 +55,7 @@ class _Query:
     total: int = 0
 
     def add(self, answer: Answer, more: bool) -> None:
-        """Add a member's answer, or one page of it if `more` is set. Listings are merged as they arrive."""
+        """Add one member's answer to this query's results. `more` is true if the answer has further pages."""
         if not isinstance(answer, JobList) or not isinstance(self.call, ListJobs):
             self.answers.append(answer)
             return
@@ -67,7 +67,7 @@ class _Query:
             self.total += answer.total
 
     def merged_list(self, call: ListJobs) -> JobList:
-        """Return the merged listing of all members."""
+        """Return one job listing that combines the jobs that all members have reported."""
         jobs = list(self.jobs.values())
         if call.limit:
             jobs.sort(key=lambda item: item.sort_key)
@@ -116,7 +116,7 @@ class Gather:
         return self._ref
 
     def is_listing(self, caller: Caller) -> bool:
-        """Return whether this node is still listing its own jobs for a query that `caller` has made."""
+        """Return whether this node is still collecting its local jobs for a job listing that `caller` has requested."""
         local = self._member_list.local.incarnation
         return any(item.caller == caller and local in item.awaiting for item in self._queries.values())
 
@@ -132,7 +132,8 @@ class Gather:
             del query.awaiting[sender]
 
     def reset_after_rejoin(self) -> None:
-        """Stop waiting for the members' answers, because this node has rejoined and its connections were reset."""
+        """Stop waiting for answers to all open queries. Call this after the node has rejoined the cluster."""
+        # Rejoining resets this node's connections, so the missing answers will never arrive.
         for query in self._queries.values():
             query.unreachable += query.awaiting.values()
             query.awaiting.clear()

@@ -1,8 +1,14 @@
 """This node's answers to queries about jobs, counts and statistics, built from the current state of its shards.
 
-Each job is counted in exactly one queue: global (ready), local (assigned but not started), delayed (including jobs that
-wait for a retry, and the next run of each schedule) or processing (started). A broadcast job that has been split is in
-no queue, but its child jobs are. The jobs of a dead primary are counted by the member that is to take them over.
+For reporting, each job belongs to one of four queues:
+
+- global: The job is ready to run.
+- local: The job is assigned to a worker, but has not started.
+- delayed: The job waits for its due time or a retry, or it is the next run of a schedule.
+- processing: The job has started.
+
+A broadcast job runs on every node, as one child job per node. Once the child jobs exist, only they are counted. The
+jobs of a dead primary are counted by the member that will take them over.
 """
 
 from __future__ import annotations
@@ -36,13 +42,15 @@ from .minutes import MinuteHistory
 
 
 class Inspection:
-    """The read-only view of this node's jobs and counters.
+    """A read-only view of this node's jobs and counters, for answering queries.
+
+    The runtime, which does the node's I/O, supplies the following attributes.
 
     Attributes:
-        dropped: The number of rejected connections and dropped frames, by reason. The runtime sets it, from a fixed set
-            of reasons.
-        stack_of: Returns the stack trace of a job that runs on this node. The runtime sets it.
-        durations: Histograms as in `MemberStats`, but in seconds. The runtime updates them.
+        dropped: The number of rejected connections and dropped frames, by reason. The set of reasons is fixed.
+        stack_of: A function that returns the stack trace of a job that runs on this node.
+        durations: A histogram of the job durations of each task. The format is that of `MemberStats`, but the unit is
+            seconds.
     """
 
     def __init__(
@@ -53,11 +61,11 @@ class Inspection:
         now_ms: int,
         orphaned_shards: Callable[[], Iterable[Shard]] = tuple,
     ) -> None:
-        """Initialize the view.
+        """Initialize the view of this node's jobs and counters.
 
         Args:
-            counters: The counts of each task by counter name, starting at `now_ms`.
-            orphaned_shards: Returns the shards that have lost their primary and whose jobs this node reports instead.
+            counters: Maps each task's name to its counters, such as "succeeded". Counting starts at `now_ms`.
+            orphaned_shards: Returns the shards whose primary has died and whose jobs this node must report.
         """
         self._member_list = member_list
         self._shards = shards
@@ -76,7 +84,9 @@ class Inspection:
     def find(self, call: FindJob, upcoming: JobInfo | None) -> JobList | Refused:
         """Look up one job by its id.
 
-        `upcoming` is set if the id belongs to the next run of a schedule, whose job does not exist yet.
+        Args:
+            upcoming: The future scheduled run of a periodic task that has the requested id, or None. Such a run is not
+                stored in any shard yet.
         """
         info = upcoming or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
@@ -93,7 +103,10 @@ class Inspection:
         return next((info for shard in self._orphaned_shards() if (info := shard.info(job)) is not None), None)
 
     def find_by_key(self, key: str) -> JobList | Refused:
-        """Find the jobs with this custom id, at most one per task. Finished jobs have the state `JobState.ABSENT`."""
+        """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
+
+        A finished job is returned with the state `JobState.ABSENT`.
+        """
         found: dict[JobId, JobInfo] = {}
         shards = [log.shard for log in self._shards]
         for task in {
@@ -114,14 +127,14 @@ class Inspection:
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
     def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int) -> Pages:
-        """Return the pages of a listing of live jobs or dead letters; see `listing.py`."""
+        """Return the pages of a job listing, which shows either unfinished jobs or dead letters."""
         # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
         return list_pages(call, [*self._orphaned_shards(), *[log.shard for log in self._shards]], upcoming, page_bytes)
 
     def _all_shards(self) -> list[Shard]:
-        """Return all shards whose jobs this node reports in queries.
+        """Return the shards whose jobs this node reports in queries.
 
-        These are this node's own shards, plus certain replicas of shards that have lost their primary.
+        These are the node's own shards, and the shards of dead primaries that this node will take over.
         """
         return [*[log.shard for log in self._shards], *self._orphaned_shards()]
 
@@ -184,7 +197,10 @@ class Inspection:
         )
 
     def count_lost_on_leave(self) -> int:
-        """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
+        """Count the unfinished jobs that would be lost if this node left the cluster now.
+
+        A broadcast job, which runs on every node, counts as one job.
+        """
         unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.backups.items()))]
         return sum(
             len(shard)
@@ -202,10 +218,8 @@ class Inspection:
         return stays_longer and backup[1].acked_index >= 0
 
     def missing(self) -> dict[str, int]:
-        """Return the number of ready jobs for each task that is not defined on any member.
-
-        The numbers can include cancelled jobs.
-        """
+        """Return the number of ready jobs for each task that no member defines."""
+        # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
             for (task, _), count in log.shard.waiting_work().items():

@@ -72,10 +72,7 @@ class JobCalls:
         self._routing.route(caller, call, now_ms, to_owner=False)
 
     def route_await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
-        """Handle a call that waits for a job's result.
-
-        The call is forwarded only if the job is not in the local queue.
-        """
+        """Handle a call that waits for a job's result, and forward the call if another node is the job's primary."""
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
@@ -103,10 +100,10 @@ class JobCalls:
             self._waiters.wait(caller, job, cancel=True)
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
-        """Cancel an unfinished job. Return True if the job is now cancelled, or False if it must be stopped first.
+        """Cancel an unfinished job, and return whether the cancellation is already complete.
 
-        A job that is assigned to a worker must be stopped first, and so must a broadcast. This method asks the workers
-        to stop, and the results that they report determine the final status.
+        A job that is waiting in a queue is cancelled at once. If the job is assigned to a worker, ask the worker to
+        stop the job and return False. The worker's result then determines the job's final status.
         """
         shard = log.shard
         state = shard.state(job)
@@ -114,6 +111,7 @@ class JobCalls:
             log.append(Done([job], [_CANCELLED], now_ms))
             return True
         log.append(CancelRequested(job))
+        # A broadcast job finishes only when its child jobs on all nodes have finished, so cancel each child job.
         if state is JobState.BROADCAST:
             for child in list(shard.broadcasts[job].pending):
                 self.cancel_now(log, child, now_ms)
@@ -126,7 +124,7 @@ class JobCalls:
         return False
 
     def await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
-        """Answer with the job's result, now or when the job finishes."""
+        """Send the job's result to the caller, either now or as soon as the job finishes."""
         for log in self._shards.logs:
             if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
                 break
@@ -144,7 +142,7 @@ class JobCalls:
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
-        """Store a checkpoint, if the caller is the job's current worker."""
+        """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current worker."""
         log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.record(call.job)
         worker = self._member_list.local.incarnation if isinstance(caller, int) else caller[0]
@@ -162,12 +160,9 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
-        """Retry a job at a user's request.
-
-        The job is either a dead letter or a blocked at-most-once job. Such a job is blocked if its former primary is
-        unreachable and might already have started the job.
-        """
+        """Retry a dead letter at a user's request, or allow a blocked at-most-once job to run."""
         log = self._shards.find_job(call.job)
+        # An at-most-once job is blocked if its former primary is unreachable and might already have started the job.
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
@@ -195,9 +190,10 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
-        """Choose a new member to retry a failed child job of a broadcast, because the original member is gone.
+        """Return the member that should retry a dead letter, or None if the job's target member need not change.
 
-        Return None if the original member is still there, or if the job is not part of a broadcast.
+        A broadcast task has one child job for each member. Such a child job needs a new target if its original member
+        has left the cluster. Other jobs have no target member.
         """
         dead = log.shard.dead[job]
         if dead.target is None or dead.target in self._member_list:

@@ -1,8 +1,8 @@
 """Job listings, built in pages so that a long list does not block the application's event loop.
 
-`list_pages` yields the pages of an answer and takes a bounded time for each. `PagedAnswers` builds and sends one page
-per iteration of the event loop. A listing is not a snapshot: changes to jobs while it is built may or may not appear in
-it.
+`list_pages` yields the pages of a listing, and does a limited amount of work for each page. `PagedAnswers` builds and
+sends one page per iteration of the event loop. A listing is not a snapshot: if a job changes while the listing is
+built, the listing may or may not show the change.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 SCAN_COUNT = 2_000
 """How many jobs are examined for one page of a job listing."""
 QUICK_SCAN_COUNT = 8_000
-"""The number of jobs to scan per page of a job listing, once the listing has reached its `limit`.
+"""The number of jobs to scan per page of a job listing, once the requested number of jobs has been found.
 
-The number is higher than `SCAN_COUNT`, because most of the remaining jobs can be rejected cheaply.
+The scan continues in order to count all jobs and to find jobs that sort earlier. This needs little work per job, so the
+number is higher than `SCAN_COUNT`.
 """
 
 Pages = Iterator[tuple[JobList, bool]]
-"""The pages of an answer, each with a flag that is true if more pages follow."""
+"""An iterator over the pages of a job listing. Each item is `(page, whether more pages follow)`."""
 SendPage = Callable[[JobList, bool, int], None]
 """A callback that sends a page. Its arguments are the page, whether more pages follow, and the time in ms."""
 
@@ -50,7 +51,7 @@ class PagedAnswers:
         send_page(page, more, now_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Send the next page of each answer, if it is due."""
+        """Send the next page of each unfinished job listing, if the page is due."""
         if now_ms < self._at_ms:
             return
         unfinished, self._unfinished = self._unfinished, []
@@ -73,7 +74,7 @@ def list_pages(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo],
     """Yield the pages of a job listing. Only the last page contains the total number of matching jobs.
 
     Args:
-        upcoming: The next occurrence of each schedule.
+        upcoming: The next scheduled run of each periodic task. These runs are listed as jobs too.
         page_bytes: The approximate maximum size of a page.
     """
     if call.limit:
@@ -97,7 +98,7 @@ def paginate(jobs: Sequence[JobInfo], page_bytes: int) -> Iterator[tuple[list[Jo
 
 
 def _list_all(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield all matching jobs, in no particular order."""
+    """Yield pages with all jobs that match the filters in `call`, in no particular order."""
     page = [info for info in upcoming if _matches(info, call)]
     total, size, scanned_count = len(page), 0, 0
     for shard in shards:

@@ -1,7 +1,7 @@
-"""Per-minute counts of finished jobs, for the chart of the last hour.
+"""Per-minute counts of finished jobs, for the dashboard's chart of the last hour.
 
-Jobs are not counted a second time here. At the end of each minute, the task counters are compared with their previous
-values. The history holds `MINUTES_COUNT` minutes, each with only the tasks whose counters changed.
+The counts are derived from each task's running totals: at the end of each minute, the previous totals are subtracted
+from the current totals. The last `MINUTES_COUNT` minutes are kept. A minute stores only the tasks whose totals changed.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ class MinuteHistory:
         self._history: deque[_Counts] = deque(maxlen=MINUTES_COUNT - 1)
 
     def advance(self, now_ms: int) -> None:
-        """Store the counts of the minutes that have ended.
+        """Add the job counts of each completed minute to the history.
 
-        Call this at least once a minute while jobs are finishing.
+        Call this method at least once a minute while jobs are finishing.
         """
         passed = now_ms // MINUTE_MS - self._minute
         if passed <= 0:

@@ -1,4 +1,4 @@
-"""Sends answers to callers. If a call has changed data, its answer can wait until the change is replicated."""
+"""Sends the answers to API calls. The answer to a write can be delayed until the write is replicated."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from ..schema.requests import Accepted, Answer, Refusal, Refused
 
 
 class Replies:
-    """Sends answers to callers. If a call has changed data, its answer can wait until the change is replicated.
+    """Sends the answers to API calls. The answer to a write can be delayed until the write is replicated.
 
     Each caller can have at most one enqueue call that waits for replication.
 
     Args:
-        correct_refusal: Adjusts a refusal for a call that was forwarded before; see `Routing.correct_refusal`.
+        correct_refusal: A function that may replace a refusal before it is sent; see `Routing.correct_refusal`.
     """
 
     def __init__(
@@ -50,7 +50,8 @@ class Replies:
     def accept(self, log: ShardLog, caller: Caller, answer: Accepted, backups: int, now_ms: int) -> None:
         """Answer an enqueue call with `Accepted` as soon as the given number of backups have stored the jobs.
 
-        If that takes longer than `accept_timeout`, answer `NOT_ACCEPTED`. The jobs then stay in the shard and may run.
+        If replication takes longer than `accept_timeout`, answer `NOT_ACCEPTED` instead. A timeout does not remove the
+        jobs from the shard, so they may still run.
         """
         if log.is_committed(backups):
             self.send(caller, answer)

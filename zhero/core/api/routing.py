@@ -1,13 +1,14 @@
-"""Forwarding of calls to the member that can answer them.
+"""Forwarding of API calls to the member that can answer them.
 
-A call about the delayed queue goes to the owner of that queue. A call about a job goes to all members, because no index
-records each job's primary. All members except the primary reply that they do not know the job. If the member that
-should answer dies or hands its shard off, the call is sent again with a new request id.
+A call about the delayed queue goes to the elected leader, which owns that queue. A call about a job goes to all
+members, because no index records which member is the job's primary. The primary answers the call, and the other members
+reply "unknown job". If the responsible member dies or hands its shard off, the call is sent again with a new request
+id.
 
-In a stable cluster, the answer "unknown job" is passed to the caller at once. Shortly after a member has joined or
-left, the job may be moving between primaries, so the call is repeated for a while.
+If all members reply "unknown job", the caller normally gets that answer at once. But shortly after a member has joined
+or left, the job might be moving to a new primary. The call is then repeated for a few seconds.
 
-There is one pending request for each waiting caller.
+Each waiting caller has one pending request.
 """
 
 from __future__ import annotations
@@ -44,29 +45,29 @@ During this period, the job might be moving to a new primary.
 """
 RETRY_MS = 250
 JOIN_GRACE_MS = 1_000
-"""The period after a member joins during which requests for the result of an unknown job are retried.
+"""How long after a member joins a node keeps retrying result requests that fail with "unknown job".
 
-More members are likely to join during this period, and one of them might have the job.
+Members often start together, so the member that has the job might join a moment later.
 """
 FIRST_REF = 1 << 48
 """The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
-"""Refusals after which the call is tried again, because another member may accept it.
+"""The refusal reasons after which a forwarded call is sent again, because another member may accept the call.
 
-This includes LEAVING: if the owner of the delayed queue is stopping, another member will soon replace it.
+`LEAVING` is included because an elected leader that is shutting down will soon be replaced.
 """
 
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A forwarded call that has no answer yet.
+    """A call that this node has forwarded to other members, and that has no answer yet.
 
     Attributes:
         awaiting: The members that have not answered yet.
         sent_at_ms: When the call was last sent.
         retry_at_ms: When to send the call again if there is no answer by then.
-        unsure_since_ms: Since when the job may have been moving between primaries.
-        may_run: Whether the call may have been carried out by a member that received it and did not answer.
+        unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
+        may_run: True if a member received the call and never answered. That member might have executed the call.
     """
 
     caller: Caller
@@ -80,10 +81,11 @@ class _PendingRequest:
     may_run: bool = False
 
     def correct_refusal(self, answer: Answer) -> Answer:
-        """Return `NOT_ACCEPTED` instead of a refusal of an enqueue call, if the jobs may have been accepted after all.
+        """Return the answer to send to the caller, replacing a refusal that might be untrue.
 
-        This is the case if an earlier owner of the delayed queue received the call and did not answer. That node may
-        have stored the jobs, or may still do so, and then the jobs can run. Any other answer is returned unchanged.
+        An enqueue call may have been sent earlier to a member that never answered. That member might have stored the
+        jobs. In this case, a refusal becomes `NOT_ACCEPTED`, which means that the jobs may or may not run. Any other
+        answer is returned unchanged.
         """
         if not self.may_run or not isinstance(self.call, Enqueue) or not isinstance(answer, Refused):
             return answer
@@ -93,12 +95,12 @@ class _PendingRequest:
 
 
 class Routing:
-    """Forwards each call to the member that can answer it: the job's primary, or the owner of the delayed queue.
+    """Forwards each API call to the member that can answer it: the job's primary, or the elected leader.
 
     Args:
-        owner: Returns the owner of the delayed queue, or None if the owner is unknown.
-        try_locally: Handles a call on this node if possible, and returns whether it did.
-        has_job: Returns whether this node has a job, even if the job's primary is not decided yet.
+        owner: Returns the elected leader, which owns the delayed queue, or None if the leader is unknown.
+        try_locally: Handles a call on this node if possible, and returns whether the call was handled.
+        has_job: Returns whether this node stores a job, even if the job's primary is not decided yet.
         reply: Sends an answer to a caller.
     """
 
@@ -126,9 +128,10 @@ class Routing:
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
-        """Handle the call on this node if possible, and otherwise forward it.
+        """Handle the call on this node if possible, and otherwise forward the call to another member.
 
-        The call goes to the owner of the delayed queue if `to_owner` is true, and otherwise to the job's primary.
+        If `to_owner` is true, the call goes to the elected leader. Otherwise it goes to the primary of the job that the
+        call names.
         """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
@@ -160,17 +163,19 @@ class Routing:
             self._retry_or_refuse(self._ref, request, now_ms)
 
     def correct_refusal(self, caller: Caller, answer: Answer) -> Answer:
-        """Return the final answer to a call that this node first forwarded to a member and then handled itself.
+        """Return the answer to send to `caller`, replacing a local refusal that might be untrue.
 
-        A refusal becomes `NOT_ACCEPTED` if the other member may have accepted the jobs; see
-        `_PendingRequest.correct_refusal`.
+        This node may have forwarded the same enqueue call earlier, to a member that never answered. That member might
+        have stored the jobs. In this case, a refusal becomes `NOT_ACCEPTED`, which means that the jobs may or may not
+        run.
         """
         request = self._local_attempt
         return answer if request is None or request.caller != caller else request.correct_refusal(answer)
 
     def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> bool:
-        """Handle a member's answer to a forwarded call. Return False if the answer belongs to a cluster-wide query
-        instead.
+        """Handle a member's answer to a call that this node forwarded.
+
+        Return False, and do nothing, if the request id does not belong to a forwarded call.
         """
         if message.ref < FIRST_REF:
             return False
@@ -195,13 +200,11 @@ class Routing:
         return True
 
     def _mark_unsure(self, request: _PendingRequest, since_ms: int, now_ms: int) -> None:
-        """Record that the requested job may have been moving between primaries since `since_ms`.
-
-        The job may now be on a member that has already answered "unknown job". A call that waits for a result or saves
-        a checkpoint is safe to repeat, so it is sent again without waiting for slow members. Other calls are not
-        repeated yet, because the second answer would reflect the effect of the first call.
-        """
+        """Record that the requested job may be moving to a new primary. Schedule a retry of an idempotent call."""
         request.unsure_since_ms = since_ms
+        # The job may now be on a member that has already answered "unknown job". A call that waits for a result or
+        # saves a checkpoint is safe to repeat, so it is sent again without waiting for slow members. Other calls are
+        # not repeated yet, because the second answer would reflect the effect of the first call.
         if isinstance(request.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < UNSURE_MS:
             request.retry_at_ms = now_ms + RETRY_MS
 
@@ -250,7 +253,10 @@ class Routing:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_added(self, now_ms: int) -> None:
-        """Record the time at which a member joined. For a short while, "unknown job" answers are not trusted."""
+        """Record the time at which a member joined.
+
+        For the next `JOIN_GRACE_MS`, requests for a job's result are retried if they fail with "unknown job".
+        """
         self._joined_at_ms = now_ms
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
@@ -268,18 +274,22 @@ class Routing:
 
     @property
     def has_pending_changes(self) -> bool:
-        """Whether any pending request changes state. The node must not leave before such a request is answered."""
+        """Whether a forwarded call that modifies data, such as an enqueue call, is still unanswered.
+
+        The node must not leave the cluster while this property is true.
+        """
         return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
 
     def expect_returning_member(self, now_ms: int) -> None:
-        """Record that some jobs might be temporarily missing, because a member is returning after a restart or a stall.
+        """For the next `UNSURE_MS` milliseconds, retry forwarded calls that fail with "unknown job".
 
-        For the next `UNSURE_MS`, calls that fail with "unknown job" are retried.
+        Call this method when a member is returning after a restart or a stall. Its jobs cannot be found until it is
+        back.
         """
         self._gone_at_ms = now_ms
 
     def resend_to_new_owner(self, now_ms: int) -> None:
-        """Send unanswered calls again, this time to the member that has just become the owner of the delayed queue."""
+        """Send the unanswered calls about the delayed queue to the newly elected leader, which now owns that queue."""
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -289,10 +299,9 @@ class Routing:
                 self._send(request, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
-        """Schedule all forwarded calls to be sent again, because this node has rejoined and its
-        connections were reset.
-        """
+        """Schedule all forwarded calls to be sent again, after this node has rejoined the cluster."""
         self._gone_at_ms = now_ms
+        # Rejoining resets this node's connections, so the answers to the earlier requests will never arrive.
         for request in self._requests.values():
             request.may_run = request.may_run or bool(request.awaiting)
             request.awaiting.clear()
@@ -302,7 +311,7 @@ class Routing:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
-        """Send the forwarded calls whose retry is due, and time out the calls to the owner of the delayed queue."""
+        """Resend the forwarded calls whose retry is due. Fail the calls that the leader did not answer in time."""
         for ref, request in list(self._requests.items()):
             if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):
@@ -318,11 +327,9 @@ class Routing:
                 self._retry_or_refuse(ref, request, now_ms)
 
     def _awaits_primary(self, request: _PendingRequest) -> bool:
-        """Return whether the request has probably reached the job's primary and is waiting for the job to finish.
-
-        A member that does not have the job refuses at once. So a responsive member that has not answered is assumed to
-        be the primary.
-        """
+        """Return whether the job's primary has probably received the request and will answer when the job finishes."""
+        # A member that does not have the job refuses at once. So a responsive member that has not answered is assumed
+        # to be the primary.
         members = (self._member_list.get(incarnation) for incarnation in request.awaiting)
         return any(
             member is not None and not member.is_lagging and member.state is MemberState.ALIVE for member in members

@@ -12,7 +12,7 @@ from .routing import Routing
 
 
 class ScheduleCalls:
-    """The handlers of `StopTask` and `StartTask`. These calls are carried out on the owner of the delayed queue."""
+    """The handlers of the calls that stop and restart a periodic task. The elected leader executes these calls."""
 
     def __init__(
         self,
@@ -29,11 +29,11 @@ class ScheduleCalls:
         self._replies = replies
 
     def route(self, caller: Caller, call: Call, now_ms: int) -> None:
-        """Pass the call to the owner of the delayed queue, which may be this node."""
+        """Pass a `StopTask` or `StartTask` call to the elected leader, which may be this node."""
         self._routing.route(caller, call, now_ms, to_owner=True)
 
     def stop_task(self, caller: Caller, call: StopTask, now_ms: int) -> None:
-        """Stop a task's schedule."""
+        """Stop the schedule of a periodic task, and answer the caller when the change is replicated."""
         refused = self._check_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
@@ -41,7 +41,7 @@ class ScheduleCalls:
         self._replies.send_when_replicated(delayed, caller, answer)
 
     def start_task(self, caller: Caller, call: StartTask, now_ms: int) -> None:
-        """Restart a task's schedule."""
+        """Restart the stopped schedule of a periodic task, and answer the caller when the change is replicated."""
         refused = self._check_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None

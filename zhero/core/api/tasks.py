@@ -1,10 +1,10 @@
-"""Applies changes in the tasks that the members define, and in the pause rules.
+"""Keeps this node up to date when task definitions or pause rules change anywhere in the cluster.
 
-`MemberList.specs` is rebuilt when a member advertises its tasks, changes them or leaves. New jobs are then checked
-against the new definitions, and the owner of the delayed queue updates the schedules.
+`MemberList.specs` holds the task definitions of all members. It is rebuilt when a member announces its tasks, changes
+them or leaves. New jobs are then checked against the new definitions, and the elected leader updates the schedules.
 
-Pause rules are sent together with a member's tasks. Jobs that match a pause rule are not started. A scheduled run is
-skipped if it becomes due while its task is paused.
+A *pause rule* prevents matching jobs from starting. Members send their pause rules together with their task
+definitions. A scheduled run is skipped if it becomes due while its task is paused.
 
 This module emits an event for two problems:
 
@@ -30,12 +30,13 @@ from .admission import Admission
 from .inspection import Inspection
 
 REMIND_MS = 3600 * 1000
-"""The interval between reminders that a task is still paused. A task that was never resumed often causes incidents."""
+"""The interval between reminders that a task is still paused, in case an operator forgot to resume the task."""
 
 
 class TaskTables:
-    """Applies changes in the members' tasks and pause rules, and reports tasks that are missing
-    or defined differently.
+    """Keeps this node up to date when task definitions or pause rules change in the cluster.
+
+    This class also reports tasks that no member defines, and tasks that members define differently.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class TaskTables:
     def refresh(self, now_ms: int) -> None:
         """Rebuild the cluster's list of tasks, and apply the pause rules.
 
-        Call this after a member has sent its tasks or has left.
+        Call this method after a member has sent its task definitions or has left the cluster.
         """
         old_specs = self._member_list.merge_specs()
         if old_specs != self._member_list.specs:
@@ -108,7 +109,7 @@ class TaskTables:
     def tick(self, now_ms: int) -> None:
         """Remove the expired pause rules.
 
-        If this node owns the delayed queue, also emit a periodic reminder for each rule that is still in effect.
+        On the elected leader, also emit a periodic reminder event for each task that is still paused.
         """
         self._member_list.pauses.tick(now_ms)
         if self._member_list.pauses.has_changed:
@@ -119,7 +120,7 @@ class TaskTables:
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which the next pause rule expires or the next reminder of paused tasks is due, or None."""
+        """Return the next time at which `tick` must expire a pause or emit a reminder, or None if there is none."""
         return earliest(self._remind_at_ms, self._member_list.pauses.deadline_ms())
 
     # --- missing and conflicting tasks --------------------------------------------------------------------------------

@@ -1,8 +1,10 @@
-"""Deduplication: the handling of a new job that duplicates an existing one under its task's `UniqueRule`.
+"""Deduplication: the handling of a new job that duplicates an existing job, according to the task's `UniqueRule`.
 
-The owner of the delayed queue is the primary of all such jobs, so one member decides and there is no race. The owner
-compares the values of the arguments, not their encoded bytes, with a key function that is passed to the engine. A
-repeated enqueue call is recognized by its job id before any comparison.
+The elected leader stores all jobs that have such a rule. Only the leader checks for duplicates, so two members cannot
+both accept the same job. The leader compares the decoded values of the arguments, not their encoded bytes, by using a
+key function that is passed to the engine.
+
+A resent enqueue call is not treated as a duplicate. It is recognized by its job id before any arguments are compared.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
     """Return a deduplication key that consists of the task name and the encoded arguments.
 
-    Two jobs are then duplicates only if their arguments have identical bytes. An engine that cannot decode arguments
-    uses this function by default.
+    With this key, two jobs are duplicates only if their arguments have identical bytes. The engine uses this function
+    unless it is given another key function.
     """
     return task.encode() + b"\0" + params
 
@@ -46,7 +48,7 @@ class Deduplication(NamedTuple):
     replaced: list[Replaced]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
-        """Return the log entries to append. The new jobs form one atomic batch."""
+        """Return the log entries that update the existing jobs and then add the new jobs as one atomic batch."""
         last = len(self.puts) - 1
         puts = [
             Put(header, [(job, params)], now_ms, due_at_ms, keyed, number < last)
@@ -55,7 +57,10 @@ class Deduplication(NamedTuple):
         return [*self.replaced, *puts]
 
     def answer(self, requested: list[tuple[JobId, bytes]]) -> Accepted:
-        """Return the `Accepted` answer to the enqueue call. For a duplicate, it has the id of the existing job."""
+        """Return the `Accepted` answer to the enqueue call, with one job id for each requested job.
+
+        If a requested job is a duplicate, the answer contains the id of the existing job instead.
+        """
         return Accepted(
             self.jobs, any(job != requested_id for job, (requested_id, _) in zip(self.jobs, requested, strict=True))
         )
@@ -115,16 +120,17 @@ def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> J
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:
-    """Return the new due time of an existing job, after a duplicate has replaced the job's arguments.
+    """Return the new due time of an existing job that is being updated by a duplicate job (debouncing).
 
-    The job normally takes the due time of the duplicate, but waits at most `rule.max_wait_ms` in total. A job that is
-    waiting for a retry never becomes due before that retry.
+    The existing job is postponed to the duplicate's due time, but by no more than `rule.max_wait_ms` after the existing
+    job was enqueued.
     """
     record = shard.record_of(job)
     due_at_ms = deadline_after(now_ms, delay_ms) if delay_ms else 0
     if rule.max_wait_ms:
         latest_ms = deadline_after(record.enqueued_at_ms, rule.max_wait_ms)
         due_at_ms = min(due_at_ms, latest_ms) if latest_ms > now_ms else 0
+    # A job that is waiting for a retry must not become due before the retry delay has passed.
     if record.attempt and record.state is JobState.DELAYED:
         due_at_ms = max(due_at_ms, record.due_at_ms)
     return due_at_ms

@@ -1,8 +1,9 @@
-"""The jobs that this node runs as a worker, for its own shards and for other primaries.
+"""The jobs that this node runs as a worker. The primary of such a job can be this node or another member.
 
-An *assignment* lasts until its run ends, and never times out. The worker then sends a *report*, which contains the
-result, to the primary. The worker keeps the report until the primary acknowledges that the result is committed. When a
-shard moves to another primary, its assignments and unacknowledged reports move with it.
+An *assignment* is a job that a primary has given to a worker. An assignment never times out: it lasts until the job
+stops running. The worker then sends the result to the primary in a *report*. The worker keeps the report until the
+primary acknowledges that the result is committed. If the job's shard moves to a new primary, the worker reports to the
+new primary instead.
 
 The number of assignments is bounded by the capacity of the executor.
 """
@@ -46,9 +47,9 @@ UNACKED_MAX_COUNT = 100_000
 Above this limit, the worker drops the results that belong to primaries that have died or left.
 """
 FENCED_MAX_COUNT = 10_000
-"""The maximum number of shards in a worker's list of shards that are being taken over.
+"""The maximum number of shards that a worker remembers as *fenced*.
 
-The worker rejects new jobs from the shards in this list.
+A shard is fenced while another node takes it over. The worker rejects new jobs from the shard's old primary.
 """
 REJECTED_MAX_COUNT = 10_000
 """The maximum length of a worker's list of jobs that it sent back to a primary without starting them."""
@@ -60,12 +61,12 @@ class Assignment:
     """A job that is assigned to this node.
 
     Attributes:
-        shard_id: The shard of the job, or None if the run was abandoned and no primary needs its result.
-        report: The result of the finished run. It is kept until the primary acknowledges it.
-        started_as_attempt: The original attempt number, if the job was assigned again while it was running. Otherwise
-            0. The executor still uses this number.
-        is_orphaned: Whether this node has declared the primary dead and no other node has taken over yet.
-        is_unstoppable: Whether the executor cannot interrupt the run.
+        shard_id: The shard of the job, or None if no primary needs the job's result any more.
+        report: The result of the finished job. It is kept until the primary acknowledges it.
+        started_as_attempt: The attempt number with which the executor started the job. This field is 0 unless the job
+            was assigned again, with a new attempt number, while it was running.
+        is_orphaned: Whether this node has declared the job's primary dead, and the job has no new primary yet.
+        is_unstoppable: Whether the executor is unable to interrupt the job.
     """
 
     shard_id: ShardId | None
@@ -78,15 +79,15 @@ class Assignment:
 
 
 class Assignments:
-    """The jobs that are assigned to this node as a worker, and the results that their primaries have not acknowledged.
+    """The jobs that this node runs as a worker, and the job results that the primaries have not acknowledged yet.
 
     Args:
         shards: The shards whose primary is this node.
-        start_gate: Passes the jobs of other primaries to the executor, and stops runs.
+        start_gate: The component through which jobs from other primaries are started, and running jobs are stopped.
 
     Attributes:
-        moves: The shards that are known to have moved to other primaries.
-        flow_control: Decides how many jobs each primary may assign to this node.
+        moves: A record of the shards that have moved to a new primary.
+        flow_control: The component that decides how many jobs each primary may assign to this node.
     """
 
     def __init__(
@@ -137,10 +138,10 @@ class Assignments:
         return bool(self.flow_control.waiting)
 
     def process_pending(self, has_local_work: bool) -> None:
-        """Send job results to the primaries, start the jobs that were queued, and offer free slots to waiting
-        primaries.
+        """Send job results to the primaries, start queued jobs, and offer free worker slots to waiting primaries.
 
-        `has_local_work` is true if jobs of this node's own shards also compete for the slots.
+        Args:
+            has_local_work: Whether jobs in this node's own shards are also waiting for a slot.
         """
         self._send_reports()  # reports go first, or the window in a report would overwrite the offer
         if self._queued:
@@ -188,10 +189,10 @@ class Assignments:
         self._outbox.start(to_start)
 
     def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
-        """Store a newly assigned job, and append it to `to_start`, the list of jobs for the executor.
+        """Store a newly assigned job, and append it to `to_start`, the list of jobs that the executor will start.
 
-        If an earlier attempt of the same job is still running, the new attempt is queued instead. The caller must
-        already have counted the assignment in `flow_control`.
+        If an earlier attempt of the job is still running here, the new attempt waits in a queue instead. This method
+        does not update the job counts in `flow_control`; the caller must do that first.
         """
         run = assignment.run
         if run.number:
@@ -251,11 +252,9 @@ class Assignments:
             flow_control.waiting[sender] = None
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
-        """Remember that the jobs in `returned` were sent back to their primary without being started.
-
-        A primary that is handing off its shard may miss the `ReturnJobs` message. `handle_check` then sends the message
-        again, to the next primary.
-        """
+        """Remember that this worker sent the jobs in `returned` back to their primary without starting them."""
+        # A primary that is handing off its shard may miss the `ReturnJobs` message. With this record, `handle_check`
+        # can send the message again, to the next primary.
         returned = set(returned)
         # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
         self._rejected.update((run.job, None) for run in runs if run.attempt == 1 and run.job in returned)
@@ -263,22 +262,23 @@ class Assignments:
             del self._rejected[next(iter(self._rejected))]
 
     def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Return those `jobs` that this node sent back without starting them, and stop remembering these jobs."""
+        """Return the ids in `jobs` that this worker has sent back unstarted, and remove them from its rejected list."""
         rejected = [job for job in jobs if job in self._rejected]
         for job in rejected:
             del self._rejected[job]
         return rejected
 
     def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
-        """Handle a job that is assigned again while it is still running here, by letting the running attempt continue.
+        """Try to reuse a job's running attempt for `run`, a new assignment of the same job. Return True on success.
 
-        This avoids starting the job twice. It is allowed only if the earlier assignment came from the same shard, from
-        this node, or from a former member. Return True if the running attempt now serves the new assignment `run`.
+        Reusing the attempt avoids running the job twice on this worker.
         """
         assignment = self._in_flight.get(run.job)
         old = None if assignment is None else assignment.shard_id
         if assignment is None or old is None:
             return False
+        # Reuse is allowed only if the earlier assignment came from the same shard, from this node, or from a node that
+        # is no longer a member.
         if (
             old != shard_id
             and old.primary.node != self._member_list.local.incarnation.node
@@ -334,10 +334,11 @@ class Assignments:
     def handle_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
         """Handle the results of jobs that the executor has finished.
 
-        Results for other primaries are queued for sending.
+        If a job's primary is another node, the result is queued for sending to that node.
 
         Returns:
-            The results for this node's own shards, by shard, and the results that no primary is waiting for.
+            A pair. The first item maps each of this node's own shards to the results of its jobs. The second item lists
+            the results that no primary is waiting for.
         """
         local: dict[ShardId, list[RunReport]] = {}
         unknown: list[RunReport] = []
@@ -387,10 +388,8 @@ class Assignments:
         return local, unknown
 
     def _start_queued(self, job: JobId) -> None:
-        """Start a job that had to wait for its previous attempt to end.
-
-        Do nothing if majority mode is on and this node cannot reach a majority of the members.
-        """
+        """Start a job that had to wait until its previous attempt on this worker ended."""
+        # In majority mode, a node that cannot reach a majority of the members must not start jobs.
         if self._majority.has_lease:
             assignment = self._in_flight[job] = self._queued.pop(job)
             self._outbox.start([assignment.run])
@@ -410,9 +409,10 @@ class Assignments:
                 del unacked[job]
 
     def handle_recall(self, sender: Incarnation, message: RecallJobs) -> None:
-        """Stop the jobs that the primary has recalled. A job that is still queued is sent back to the primary.
+        """Stop the jobs that their primary has asked this worker to stop, for example because they were cancelled.
 
-        The result of a job that has already finished is reported as usual.
+        A job that is still queued on this worker is sent back to the primary. A job that has already finished is not
+        affected.
         """
         for job in message.jobs:
             queued = self._queued.get(job)
@@ -479,9 +479,9 @@ class Assignments:
             self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
-        """Return whether this worker has `job` from the given shard.
+        """Return whether `job` is assigned to this worker by the given shard.
 
-        A finished job counts until the primary has acknowledged the job's result.
+        A finished job counts as assigned until the primary has acknowledged the job's result.
         """
         return any(
             (assignment := table.get(job)) is not None and assignment.shard_id == shard_id
@@ -491,15 +491,17 @@ class Assignments:
     def resume_shard(self, shard_id: ShardId) -> None:
         """Record that one of this node's shards is active again after it was suspended.
 
-        `take_local_reports` then returns the job results that were kept for the shard in the meantime.
+        Jobs of the shard may have finished during the suspension. The next call of `take_local_reports` returns their
+        results.
         """
         self._newly_local.add(shard_id)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def list_for_shard(self, shard_id: ShardId) -> list[ActiveAssignment]:
-        """Return the jobs that a shard has assigned to this node, including finished jobs with an unacknowledged
-        result.
+        """Return this worker's jobs that belong to the given shard.
+
+        The list includes finished jobs whose results the primary has not acknowledged yet.
         """
         assignments: list[ActiveAssignment] = []
         for table in (self._in_flight, self._queued, self._unacked):
@@ -511,10 +513,13 @@ class Assignments:
     def answer_recovery_query(
         self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
     ) -> None:
-        """Reply to the member `to`, which is taking over a shard, with the shard's jobs that this worker has.
+        """Send the list of this worker's jobs from a shard to the member `to`, which is taking over that shard.
 
-        From now on, this node rejects new jobs from that shard. `successor` and `has_replica` are sent as the fields
-        `into` and `has_replica` of `ActiveAssignments`.
+        Afterwards, this worker rejects new jobs from the shard's old primary.
+
+        Args:
+            successor: The shard that has already taken over the jobs of `shard_id`, or None.
+            has_replica: Whether this node has a copy of the shard `successor`. See `ActiveAssignments` for details.
         """
         assignments = self.list_for_shard(shard_id)
         self._fenced[shard_id] = to
@@ -549,9 +554,10 @@ class Assignments:
                 self._reports[shard_id] = finished
 
     def handle_shard_moved(self, message: ShardMoved) -> None:
-        """Handle the news that a shard has moved to a new primary.
+        """Handle a message that a shard has moved to a new primary.
 
-        The shard's jobs on this worker now belong to the new primary. Unacknowledged job results are sent there again.
+        From now on, this worker reports the shard's jobs to the new primary. Results that the old primary did not
+        acknowledge are sent to the new primary.
         """
         source = message.shard_id
         destination = self.moves.record(source, message.into, is_partial=message.more)
@@ -575,10 +581,8 @@ class Assignments:
                     self._reports.setdefault(destination, []).append(assignment.report)
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
-        """Remove and return the unacknowledged job results of the shards that have just moved to this node.
-
-        If this node is already handing such a shard off again, the results are kept for the next primary.
-        """
+        """Remove and return this worker's unacknowledged job results for shards whose primary is now this node."""
+        # Skip any shard that this node is already handing off again. Its results are kept for the next primary.
         shard_ids, self._newly_local = (
             {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
             set(),
@@ -591,12 +595,12 @@ class Assignments:
         return reports
 
     def forget_primary(self, primary: Incarnation, new: Incarnation | None) -> None:
-        """Forget a primary that is no longer a member, and cancel the shard takeovers that it had begun.
+        """Clean up this worker's state after the member `primary` has died, left or rejoined.
 
-        The jobs that the member assigned to this node continue, and their results go to the next primary.
+        Jobs that the member assigned to this worker keep running, and their results go to the next primary.
 
         Args:
-            new: The new incarnation of the member if it has rejoined, or None if it was declared dead or has left.
+            new: The member's new incarnation if it has rejoined, and otherwise None.
         """
         if new is None:
             for assignment in self._in_flight.values():
@@ -604,21 +608,24 @@ class Assignments:
                     assignment.shard_id is not None and assignment.shard_id.primary == primary
                 )
         self.flow_control.forget(primary)
+        # The member's unfinished takeovers are cancelled, so accept jobs from the primaries of those shards again.
         for shard_id, requester in list(self._fenced.items()):
             if requester == primary and shard_id.primary in self._member_list:
                 del self._fenced[shard_id]
 
     def reset_after_rejoin(self, old: Incarnation) -> None:
-        """Resynchronize with the primaries after this node has rejoined with a new incarnation.
+        """Resynchronize this worker's jobs with their primaries, after this node has rejoined the cluster.
 
-        Some primaries may have declared this node dead and reassigned its jobs. Running jobs are reported as started
-        again, and continue unless their primary replies `RunsObsolete`. The results of finished jobs are sent again.
-        Jobs that have not started are dropped, because they may have been assigned to another worker.
+        Running jobs are reported as started again, and the results of finished jobs are sent again. Jobs that have not
+        started are dropped.
         """
         self._reports.clear()
         self._started.clear()
         self._progress.clear()
         self._fenced.clear()  # a node that is taking over a shard will not send the outcome to the new incarnation
+        # Some primaries may have declared this node dead and assigned its jobs to other workers, so unstarted jobs must
+        # not start here. A running job continues unless its primary replies `RunsObsolete`, or unless this node has
+        # declared its primary dead.
         returned: dict[ShardId, list[JobId]] = {}
         for table in (self._in_flight, self._queued):
             for job, assignment in list(table.items()):
@@ -647,7 +654,7 @@ class Assignments:
         self.flow_control.reset_after_rejoin()
 
     def close(self) -> None:
-        """Stop accepting jobs and offering slots, because this node is leaving."""
+        """Stop accepting jobs and stop offering worker slots to primaries. Call this when the node shuts down."""
         self.is_closed = True
         self.flow_control.cancel_offers()
 
