@@ -88,5 +88,5 @@ def test_checkpoints_work_with_a_synchronous_test_node() -> None:
 async def test_oversized_checkpoint_is_refused() -> None:
     async with TestNode([save_much]):
         job = await save_much.enqueue()
-        with pytest.raises(zhero.JobFailed, match=r"state has 16387 bytes, more than 16384: store it"):
+        with pytest.raises(zhero.JobFailed, match=r"it has 16387 bytes, and the limit is 16384\. Store the data"):
             await job.result(TIMEOUT_S)

@@ -151,16 +151,16 @@ def test_demo_loses_no_job_when_two_nodes_are_killed(tmp_path: Path) -> None:
 def assert_event_order(lines: Sequence[str]) -> None:
     """Assert the order of events: the enqueuing node is killed, the cluster recovers, and then the owner is killed."""
     expected = (
-        r"· web-1, web-2, web-3 formed a cluster; web-\d owns the delayed queue",
+        r"· web-1, web-2, web-3 formed a cluster; web-\d is the elected leader",
         r"· web-1 enqueued 40 jobs",
         r"! killed web-1 after \d+ files",
         r"· starting web-4",
-        r"· recovered in .* s: 3 members, fully replicated, owner (?P<owner>web-[234])",
+        r"· recovered in .* s: 3 members, all jobs replicated, the leader is (?P<owner>web-[234])",
         r"· (?P=owner) enqueued 20 jobs",
         r"· enqueued a delayed job, due in 4 s",
         r"! killed (?P=owner) after \d+ files",
         r"· starting web-5",
-        r"· recovered in .* s: 3 members, fully replicated, owner web-[2345]",
+        r"· recovered in .* s: 3 members, all jobs replicated, the leader is web-[2345]",
     )
     events = "\n".join(line for line in lines if line.startswith(("·", "!")))
     assert re.fullmatch("\n".join(expected), events), events
@@ -277,7 +277,7 @@ def test_demo_fails_if_its_results_differ_from_the_reference_results(
     assert program.main(["--limit", "12"]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert lines[-1] == "lost=0 equal=no nodes=3 killed=2"
-    assert lines[-3].startswith("! 1 files have results that differ from the plain loop: ")
+    assert lines[-3].startswith("! 1 files have results that differ from the results computed without zhero: ")
 
 
 # --- node processes ---------------------------------------------------------------------------------------------------

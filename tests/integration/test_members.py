@@ -310,7 +310,9 @@ def test_unavailable_heartbeat_port_raises_clear_error() -> None:
         with socket.socket() as other:
             other.bind(("127.0.0.1", port + 1))
             other.listen()
-            with pytest.raises(zhero.BindFailed, match=f"heartbeats.*the next one.*{port + 1}.*choose another port"):
+            with pytest.raises(
+                zhero.BindFailed, match=f"heartbeats.*configured port plus 1.*{port + 1}.*choose another port"
+            ):
                 await zhero.Node([], bind=f"tcp://127.0.0.1:{port}", **QUICK).__aenter__()
         with pytest.raises(zhero.BindFailed, match="the next port"):
             await zhero.Node([], bind="tcp://127.0.0.1:65535", **QUICK).__aenter__()

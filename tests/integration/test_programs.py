@@ -92,5 +92,5 @@ def test_multiprocessing_without_main_guard_raises_a_helpful_error(tmp_path: Pat
         "node.stop()\n"
     )
     ran = run(tmp_path, "program.py")
-    assert "NotRunning: this process was started by multiprocessing" in ran.stderr
+    assert "NotRunning: a node or client was started while multiprocessing was importing" in ran.stderr
     assert '`if __name__ == "__main__":`' in ran.stderr

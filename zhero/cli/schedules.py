@@ -47,6 +47,6 @@ def _format_next_run(plan: PlanView) -> str:
     if plan.stopped:
         return "stopped"
     if plan.due_in_ms is None:
-        return "waiting: the elected leader's zhero version does not support cron" if plan.cron == "" else "running"
+        return "waiting: the elected leader does not support cron" if plan.cron == "" else "running"
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
     return f"in {format_duration(plan.due_in_ms)}{at}"

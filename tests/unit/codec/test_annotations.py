@@ -221,7 +221,11 @@ def test_plain_data_is_converted_to_the_annotated_type(hint: Any, given: Any, va
             "params.items[1].colour: no member",
         ),
         (Order, RushOrder(AN_ID), "params: this RushOrder would arrive as a Order in the job: annotate the"),
-        (Square | Cube, Cube(1), "params: this Cube would arrive as a Square: .*such as kind: Literal['cube']"),
+        (
+            Square | Cube,
+            Cube(1),
+            "params: this Cube would arrive as a Square in the job: .*such as kind: Literal['cube']",
+        ),
         (Colour | str, Colour.RED, "params: this Colour would arrive as a str"),
         (Sealed, Sealed("a", "b"), "params: a Sealed cannot be rebuilt: it does not store 'key'"),
         (Positive, {"n": 0}, "params: Positive rejected these fields: ValueError: must be positive"),

@@ -269,7 +269,9 @@ def test_evaluation_allows_a_second_run_of_a_job_whose_node_was_killed() -> None
     assert evaluation.counts_line == "jobs=3 done=3 repeated=1 running=1 untold=0"
     (impact,) = evaluation.interrupted
     assert impact.elsewhere_s == 0.5
-    assert impact.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
+    assert impact.description == (
+        "web-1 was killed with 1 jobs running and 0 finished but not yet reported: the first ran again 0.50 s later"
+    )
 
 
 def test_evaluation_allows_a_second_run_if_the_node_died_before_reporting_the_result() -> None:
@@ -285,7 +287,9 @@ def test_evaluation_allows_a_second_run_if_the_node_died_before_reporting_the_re
 
 def test_kill_of_an_idle_node_reports_no_reruns() -> None:
     (impact,) = evaluate_with(kills=[NodeKill("web-1", 3.0)]).interrupted
-    assert impact.description == "web-1 was killed with 0 jobs running and 0 unreported: none ran again"
+    assert impact.description == (
+        "web-1 was killed with 0 jobs running and 0 finished but not yet reported: none ran again"
+    )
 
 
 @pytest.mark.parametrize("killed", [[], ["web-3"], ["web-1"]])
@@ -295,7 +299,9 @@ def test_evaluation_fails_if_a_job_ran_twice_although_its_node_was_not_killed(ki
         entries += run_entries("web-1" if at_s == 1.0 else "web-2", "a.py", at_s, at_s + 0.5)
     evaluation = evaluate_with(entries=entries, kills=[NodeKill(node, 2.0) for node in killed])
     assert not evaluation.passed
-    assert evaluation.problems == ("1 files were analyzed again although their node was not killed: a.py",)
+    assert evaluation.problems == (
+        "1 files were analyzed again although the node that first analyzed them was not killed: a.py",
+    )
     assert evaluation.result_line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
 
 
@@ -328,12 +334,14 @@ def test_swapped_results_are_unequal_despite_equal_totals() -> None:
 def test_result_without_a_logged_run_is_a_problem() -> None:
     evaluation = evaluate_with(entries=run_entries("web-1", "a.py", 1.0, 2.0))
     assert not evaluation.passed
-    assert evaluation.problems == ("1 results have no run in the run log: b.py",)
+    assert evaluation.problems == ("1 files have a result, but no job recorded that it analyzed them: b.py",)
 
 
 def test_running_a_job_that_was_never_accepted_is_a_problem() -> None:
     runs = [item for path in ("a.py", "b.py", "c.py") for item in run_entries("web-1", path, 1.0, 2.0)]
-    assert evaluate_with(entries=runs).problems == ("1 files were analyzed without an accepted job: c.py",)
+    assert evaluate_with(entries=runs).problems == (
+        "1 files were analyzed although the cluster accepted no job for them: c.py",
+    )
 
 
 def test_problem_message_names_at_most_five_files() -> None:
@@ -353,7 +361,7 @@ def test_run_statistics_are_read_from_the_run_log() -> None:
         RunLogEntry(DELAYED, "web-3", 5.0, ""),
     ]
     assert list(count_runs_by_node(entries).items()) == [("web-2", 2), ("web-1", 1)]
-    assert describe_periodic_runs(entries) == "3 runs of the periodic task, 1 repeated, longest gap 2.5 s"
+    assert describe_periodic_runs(entries) == "the periodic task ran 3 times (1 duplicates), at most 2.5 s apart"
     assert find_delayed_run(entries) == ("web-3", 5.0)
     assert (count_runs_by_node([]), describe_periodic_runs([]), find_delayed_run([])) == (
         {},
@@ -504,7 +512,7 @@ def test_snapshot_lists_current_and_former_members() -> None:
 
 def test_empty_snapshot_shows_that_the_demo_is_waiting_for_a_status() -> None:
     empty = make_snapshot(view=None, shares={}, killed=(), finished=0)
-    assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the first status"
+    assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the cluster to report its status"
 
 
 def test_plain_screen_prints_one_snapshot_per_second(capsys: pytest.CaptureFixture[str]) -> None:

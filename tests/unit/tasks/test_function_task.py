@@ -210,7 +210,7 @@ def test_bound_method_keeps_its_options() -> None:
     ],
 )
 def test_unbound_method_task_is_rejected_with_advice(use: Callable[[], object], hub: FakeHub) -> None:
-    with pytest.raises(TaskInvalid, match=r"task send: Mailer\.send is a method and needs an object: .*`obj\.send`"):
+    with pytest.raises(TaskInvalid, match=r"task send: Mailer\.send is a method and needs an object\. .*`obj\.send`"):
         use()
     assert hub.calls == []
 

@@ -549,7 +549,7 @@ def test_job_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
         ({"name": 5}, ParamsInvalid, "name"),
         ({"name": "unknown"}, TaskNotFound, "'unknown'"),
         ({"name": "where", "runAt": "tomorrow"}, ParamsInvalid, "run_at='tomorrow'"),
-        ({"name": "where", "runAt": datetime(2030, 1, 1)}, ParamsInvalid, "aware"),
+        ({"name": "where", "runAt": datetime(2030, 1, 1)}, ParamsInvalid, "has no time zone"),
         ({"name": "where", "runAt": 1e18}, ParamsInvalid, "ten years"),
         ({"name": "where", "toAnnounce": "no"}, ParamsInvalid, "announce='no'"),
         ({"name": "where", "runAtt": 5}, ParamsInvalid, "'runAtt'; did you mean run_at"),

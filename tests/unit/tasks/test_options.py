@@ -115,7 +115,7 @@ def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expe
 @pytest.mark.parametrize(
     ("given", "hint"),
     [
-        (datetime(2030, 1, 1), "aware"),
+        (datetime(2030, 1, 1), "has no time zone"),
         (timedelta(seconds=1), "run_in"),
         (True, "number"),
         ("tomorrow", "number"),

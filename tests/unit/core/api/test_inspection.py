@@ -362,7 +362,7 @@ def test_number_of_waiting_callers_is_limited() -> None:
     node.ask(AwaitResult(job))
     first = node.last_ref
     node.ask(CancelJob(job))
-    full = Refused(Refusal.QUEUE_FULL, "too many callers wait for results")
+    full = Refused(Refusal.QUEUE_FULL, "too many callers are waiting for job results on this node")
     assert node.ask(AwaitResult(job)) == full
     node.abandon_call(first)
     assert node.ask(AwaitResult(job)) is None

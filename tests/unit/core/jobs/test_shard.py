@@ -355,7 +355,7 @@ def test_finishing_a_job_twice_in_one_entry_raises_bug() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
-    with pytest.raises(Bug, match="is obsolete for job"):
+    with pytest.raises(Bug, match="is not valid in the current state of job"):
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
 

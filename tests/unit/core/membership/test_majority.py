@@ -53,7 +53,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     for peer in peers_named(cluster, "ab"):
         peer.put("t")
         assert peer.answer == Refused(
-            Refusal.NO_MAJORITY, 'only 2 of 5 members are reachable, and partition is "majority"'
+            Refusal.NO_MAJORITY, 'only 2 of 5 members are reachable, but partition="majority" requires a majority'
         )
         assert len(peer.events_of(MajorityLost)) == 1
         status = peer.ask_and_wait(GetStatus())
@@ -167,7 +167,9 @@ def test_callers_wait_only_a_limited_time_for_the_first_quorum() -> None:
     cluster.run(9_000)
     assert one.answer is None
     cluster.run(3_000)
-    assert one.answer == Refused(Refusal.NO_MAJORITY, "too few members are reachable (1), and quorum is 2")
+    assert one.answer == Refused(
+        Refusal.NO_MAJORITY, "too few members are reachable (1); the quorum setting requires 2"
+    )
     two = cluster.start("b", "a")
     two.define(TaskSpec("t"))
     early = two.put("t", 3)

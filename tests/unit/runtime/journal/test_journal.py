@@ -782,7 +782,7 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
         ("SQLITE_IOERR_WRITE", "check the system log for disk errors"),
         ("SQLITE_CANTOPEN", "check write permission"),
         ("SQLITE_READONLY_DIRECTORY", "give this user write permission"),
-        ("SQLITE_BUSY", "stop the program that has it open"),
+        ("SQLITE_BUSY", "stop the other program that has the journal open"),
     ],
 )
 @pytest.mark.parametrize("query", ["PRAGMA user_version", "PRAGMA quick_check(10)", "SELECT key", "INSERT"])
