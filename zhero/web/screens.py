@@ -113,7 +113,7 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def stack(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the current stack trace of a running job, or "" if no node reports one."""
+    """Return the JSON data with the stack trace of a running job. The trace is empty if no node reports one."""
     return _response(stack=await hub.stack(query.get("id", "")))
 
 

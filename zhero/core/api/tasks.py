@@ -68,7 +68,7 @@ class TaskTables:
         self._report_mixed()
 
     def refresh(self, now_ms: int) -> None:
-        """Rebuild the cluster's list of tasks, and apply the pause rules.
+        """Rebuild the cluster's list of tasks, and apply the pauses that users have set with `pause()`.
 
         Call this method after a member has sent its task definitions or has left the cluster.
         """

@@ -152,7 +152,7 @@ class Ownership:
                 self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_member_added(self, member: Member) -> None:
-        """If this node is the leader that manages the delayed queue, announce that to the new member."""
+        """Notify a new member that this node owns the delayed queue. Do nothing if this node does not own it."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))

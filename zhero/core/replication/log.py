@@ -238,9 +238,9 @@ class ShardLog:
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
     def only_backup(self, replica_count: int) -> Incarnation | None:
-        """Return the backup whose acknowledgement alone commits a log entry, or None if there is no such backup.
+        """Return the shard's only backup if its acknowledgement is enough to commit a log entry, or else None.
 
-        The primary may assign an uncommitted job to this backup.
+        The primary may assign an uncommitted job to this backup, because the backup receives the job's entry first.
         """
         # Such an assignment is safe, because the backup receives the job's log entry before the assignment.
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:

@@ -72,7 +72,7 @@ class ObservedEnqueue:
 
 @dataclass(slots=True)
 class ObservedFinish:
-    """A record that a node emitted the `JobFinished` event for a job."""
+    """One `JobFinished` event that a node emitted for a job."""
 
     event: JobFinished
     node: SimNode
