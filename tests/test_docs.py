@@ -185,19 +185,19 @@ def test_every_test_file_on_the_faults_page_exists() -> None:
     assert [file for file in files if not exists(file)] == []
 
 
-def test_every_topic_on_the_faults_page_names_its_tests() -> None:
+def test_every_section_about_fault_handling_in_the_manual_names_a_test_file() -> None:
     section = FAULTS.read_text(encoding="utf-8").partition("\n## Behaviour under faults\n")[2].partition("\n## ")[0]
     topics = section.split("\n### ")[1:]
     assert topics
     assert [topic.splitlines()[0] for topic in topics if not named_test_files(topic)] == []
 
 
-def test_every_requirement_and_pitfall_has_exactly_one_row_in_the_table() -> None:
+def test_requirements_page_lists_each_requirement_and_known_pitfall_exactly_once() -> None:
     listed = [cells[0] for cells in rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))]
     assert [row for row in (*REQUIREMENT_IDS, *PITFALL_IDS) if listed.count(row) != 1] == []
 
 
-def test_every_semantics_test_belongs_to_a_requirement() -> None:
+def test_requirements_page_names_every_test_in_the_semantics_test_file() -> None:
     """`test_semantics.py` exists only to verify the requirements, so the page must name each of its tests."""
     file = TESTS / "integration" / "test_semantics.py"
     names = re.findall(r"^def (test_\w+)", file.read_text(encoding="utf-8"), re.MULTILINE)
@@ -205,7 +205,7 @@ def test_every_semantics_test_belongs_to_a_requirement() -> None:
     assert [name for name in names if f"`integration/test_semantics.py::{name}`" not in text] == []
 
 
-def test_hosts_page_shows_the_timing_of_each_profile() -> None:
+def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -> None:
     text = (DOCS / "hosts.md").read_text(encoding="utf-8")
     for name, profile in PROFILES.items():
         suspect_ms = profile.silence_ms + profile.ping_ms
@@ -276,7 +276,7 @@ def test_documented_bounds_match_the_code() -> None:
     assert documented == {name: bound_in_code(name) for name in documented}
 
 
-def test_every_bound_in_the_code_is_documented() -> None:
+def test_every_size_or_count_limit_in_the_code_is_documented() -> None:
     package = TESTS.parent / "zhero"
     in_code = {f"core.limits.Limits.{field}" for field in Limits.__dataclass_fields__ if "_max" in field}
     for file in package.rglob("*.py"):
@@ -300,6 +300,6 @@ def test_every_bound_in_the_code_is_documented() -> None:
         ("", "names no test"),
     ],
 )
-def test_row_with_a_missing_test_is_reported(tests: str, problem: str) -> None:
+def test_documentation_table_row_that_names_no_existing_test_is_reported(tests: str, problem: str) -> None:
     text = f"| row | what | tests |\n|---|---|---|\n| 7 | it works | {tests} |\n"
     assert find_broken_rows(text) == [f"7: {problem}"]

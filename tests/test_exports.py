@@ -89,7 +89,7 @@ PUBLIC = [
 ]
 
 
-def test_exported_names_match_the_list() -> None:
+def test_package_exports_exactly_the_expected_public_names() -> None:
     assert sorted(zhero.__all__) == sorted(PUBLIC)
     assert testing.__all__ == ["TestNode"]
 
@@ -98,7 +98,7 @@ def test_every_public_name_exists() -> None:
     assert [name for name in PUBLIC if not hasattr(zhero, name)] == []
 
 
-def test_every_error_and_signal_is_public() -> None:
+def test_every_class_in_the_errors_module_is_public() -> None:
     defined = {name for name, cls in inspect.getmembers(errors, inspect.isclass) if cls.__module__ == errors.__name__}
     assert defined - set(PUBLIC) == set()
 

@@ -15,12 +15,12 @@ FAST = "fast"
 
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("workers", [(8, 8, 8), (1, 2, 4)])
-def test_load_is_proportional_to_slots(workers: tuple[int, ...], full: bool) -> None:
+def test_each_node_runs_a_share_of_jobs_proportional_to_its_worker_count(workers: tuple[int, ...], full: bool) -> None:
     found = asyncio.run(distribution.shares(1, workers, full=full, profile=FAST))
     assert (found.jobs, found.out_of_bounds) == (distribution.JOBS, 0), found.values
 
 
-def test_nodes_take_turns_running_a_single_periodic_task() -> None:
+def test_periodic_task_does_not_always_run_on_the_same_node() -> None:
     assert asyncio.run(distribution.single_periodic_task(FAST)).jobs == distribution.OCCURRENCES_COUNT
 
 

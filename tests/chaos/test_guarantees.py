@@ -10,7 +10,7 @@ from .supervisor import TrialFailed
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_command_runs_a_trial_of_the_requested_size(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_line_runs_the_named_chaos_scenario_and_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert guarantees.main(["worker", "--size", "1", "--profile", "fast"]) == 0
     output = capsys.readouterr().out.splitlines()
     assert output[0] == "worker, size 1"

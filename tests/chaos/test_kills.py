@@ -16,7 +16,7 @@ FAST = "fast"
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_ready_jobs_survive_killed_primary() -> None:
+def test_queued_jobs_survive_when_their_primary_node_is_killed() -> None:
     result = asyncio.run(kills.kill_primaries(1, 3_000, FAST))
     assert (len(result.recovery_s), result.accepted) == (1, 3_001)
 
@@ -32,7 +32,7 @@ def test_jobs_of_killed_worker_run_again() -> None:
     assert 0 < result.repeated <= 8
 
 
-def test_delayed_jobs_survive_when_the_delayed_queue_owner_is_killed() -> None:
+def test_delayed_jobs_survive_when_the_leader_is_killed() -> None:
     result = asyncio.run(kills.kill_owners(1, 300, FAST))
     assert result.accepted == 300
 

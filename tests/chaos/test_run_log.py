@@ -40,14 +40,14 @@ def violation_kinds(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault
         ("n1 8 10 1", ["early"]),
     ],
 )
-def test_checker_allows_a_second_run_only_if_the_node_died_during_the_first_run(
+def test_job_may_run_twice_only_if_a_node_crash_explains_the_repetition(
     runs: str, kinds: list[str], tmp_path: Path
 ) -> None:
     assert violation_kinds(tmp_path, runs, KILLED) == kinds
 
 
 @pytest.mark.parametrize(("started", "is_justified"), [(10, False), (19, True), (25, True), (35, False)])
-def test_checker_allows_a_second_run_only_if_the_first_node_was_suspended(
+def test_job_may_run_twice_if_its_node_was_suspended_during_the_run(
     started: int, is_justified: bool, tmp_path: Path
 ) -> None:
     stopped = {"n1": [Fault(20.0, 30.0)]}

@@ -13,7 +13,7 @@ def sizes(memory: float, descriptors: float) -> dict[str, float]:
     return {"memory": memory, "descriptors": descriptors, "threads": 9.0, "journals": 1.0}
 
 
-def test_resource_growth_ignores_temporary_peaks_but_detects_leaks() -> None:
+def test_leak_check_ignores_temporary_peaks_but_detects_lasting_growth() -> None:
     warm, calm, busy = sizes(10, 50), sizes(40, 60), sizes(40, 90)
     assert growth([warm, warm, busy, calm, busy, calm]) == {
         "memory": (40, 40),

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 MILD_FAULTS = ["block", "hold the GIL", "suspend briefly", "join", "leave"]
 
 
-def test_mild_faults_cause_no_repeated_runs() -> None:
+def test_no_job_runs_twice_when_nodes_briefly_freeze_join_or_leave() -> None:
     async def main() -> None:
         async with supervise(("work", "other"), profile="fast") as supervisor:
             storm = Storm(supervisor, 3, "fast")

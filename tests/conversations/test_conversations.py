@@ -14,7 +14,7 @@ REWRITE = os.environ.get("ZHERO_REWRITE") == "1"
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_engine_output_matches_the_transcript(path: Path) -> None:
+def test_replaying_a_recorded_scenario_produces_the_recorded_output(path: Path) -> None:
     written = path.read_text(encoding="utf-8")
     played = play(written)
     if REWRITE:

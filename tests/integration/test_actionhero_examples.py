@@ -82,7 +82,7 @@ def run_command(*argv: str) -> str:
     return done.stdout
 
 
-def test_periodic_task_defined_as_a_dict_succeeds_when_it_returns_true(folder: Path) -> None:
+def test_periodic_task_defined_as_a_dict_runs_repeatedly_without_errors(folder: Path) -> None:
     (folder / "any_name.py").write_text(HELLO)
     with running_node(folder) as read_output:
         wait_until(lambda: read_output().count("job succeeded task=sayHello") >= 2, "sayHello did not run twice")
@@ -90,7 +90,7 @@ def test_periodic_task_defined_as_a_dict_succeeds_when_it_returns_true(folder: P
     assert "failed" not in read_output()
 
 
-def test_two_tasks_in_one_file_succeed_by_returning_none(folder: Path) -> None:
+def test_two_tasks_defined_in_one_file_both_run_successfully(folder: Path) -> None:
     shutil.copy(GREETINGS_FILE, folder)
     with running_node(folder) as read_output:
         assert run_command("enqueue", "sayGoodbye", "--wait") == "null\n"

@@ -207,7 +207,7 @@ def test_default_output_is_a_text_table() -> None:
     assert "counted: 12 of 12" in process.stdout
 
 
-def test_kill_benchmark_runs_by_itself_and_counts_every_node_that_is_declared_dead() -> None:
+def test_failure_detection_benchmark_counts_each_detection_of_a_killed_node() -> None:
     process = bench("members", "--quick", "--json", "--repeats", "2", "--only", "kill")
     assert (process.returncode, process.stderr) == (0, "")
     report = json.loads(process.stdout)

@@ -68,5 +68,5 @@ def test_function_call_counts_stay_within_5_percent_of_the_baseline(scenario, sc
         assert count <= math.ceil(1.05 * baseline), f"{stage}: {count} calls, baseline {baseline}: {calls}"
 
 
-def test_job_round_trip_takes_at_most_350_function_calls_including_asyncio(scenarios):
+def test_enqueuing_and_running_one_job_takes_at_most_350_function_calls(scenarios):
     assert sum(sum(calls.values()) for calls in scenarios["round trip"].values()) <= 350

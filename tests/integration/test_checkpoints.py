@@ -74,7 +74,7 @@ async def test_retry_receives_the_last_checkpoint(task: zhero.Task) -> None:
         assert await job.result(TIMEOUT_S) == [3, {"page": 40, "by": 2}]
 
 
-def test_checkpoints_work_with_a_synchronous_test_node() -> None:
+def test_job_can_resume_from_a_checkpoint_in_a_synchronous_test() -> None:
     node = TestNode([in_a_thread])
     node.start()
     try:

@@ -311,7 +311,7 @@ def test_delayed_job_is_listed_and_cancelled(project: Path, zhero: Shell) -> Non
         assert node.stop() == 0
 
 
-def test_schedule_is_stopped_and_started(project: Path, zhero: Shell) -> None:
+def test_commands_can_stop_and_restart_a_periodic_task(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("stop-task", "tick")
         zhero("stop-task", "tick", code=1)
@@ -433,7 +433,7 @@ def test_two_simultaneous_stop_signals_count_as_one_signal(project: Path, zhero:
         assert (project / "ended").exists()
 
 
-def test_second_signal_stops_the_node_immediately_and_reports_lost_jobs(project: Path, zhero: Shell) -> None:
+def test_second_stop_signal_stops_the_node_without_waiting_for_running_jobs(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
         until((project / "started").exists, "the job did not start")
@@ -455,7 +455,7 @@ def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: P
         assert node.stop() == 1
 
 
-def test_third_signal_kills_a_node_with_a_blocked_loop(project: Path, zhero: Shell) -> None:
+def test_repeated_stop_signals_kill_a_node_whose_event_loop_is_blocked(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "block", "-p", f"folder={project}")
         until((project / "started").exists, "the job did not start")
@@ -498,7 +498,7 @@ def test_run_command_starts_a_node_imported_from_the_application(
         assert node.stop() == 0
 
 
-def test_missing_tasks_folder_is_only_logged(project: Path, zhero: Shell) -> None:
+def test_node_starts_even_if_the_tasks_folder_is_missing(project: Path, zhero: Shell) -> None:
     (project / "tasks" / "some.py").unlink()
     (project / "tasks").rmdir()
     with running(project) as node:

@@ -44,12 +44,12 @@ def test_strings_in_the_json_option_are_converted_to_the_annotated_types():
 
 
 @pytest.mark.parametrize("text", ["123", "null", "2026-01-02"])
-def test_json_string_stays_a_string_where_one_is_allowed(text):
+def test_json_string_is_not_converted_if_the_parameter_accepts_strings(text):
     result = enqueue("--json", json.dumps({"label": text, "unannotated": text}))
     assert json.loads(result.stdout) == [repr(text)] * 2
 
 
-def test_unreadable_json_string_is_refused():
+def test_string_that_cannot_be_converted_to_the_parameter_type_is_rejected():
     result = enqueue("--json", '{"price": "cheap"}')
     assert result.returncode == 2
     assert "argument 'price': 'cheap' cannot be parsed as Decimal" in result.stderr

@@ -170,7 +170,7 @@ def test_client_connects_to_a_given_endpoint_without_using_the_runtime_directory
     run_with_timeout(work())
 
 
-def test_client_skips_a_dead_node_and_removes_its_runtime_directory_entry(own_runtime_dir: Path) -> None:
+def test_client_ignores_and_deletes_the_discovery_files_of_dead_nodes(own_runtime_dir: Path) -> None:
     async def work() -> None:
         gone = ManualNode()
         gone.open(own_runtime_dir)
@@ -199,7 +199,7 @@ def test_client_tries_the_next_endpoint_if_the_first_does_not_reply(own_runtime_
     run_with_timeout(work())
 
 
-def test_client_raises_notreached_when_no_node_is_running() -> None:
+def test_client_raises_an_error_when_no_node_is_running() -> None:
     async def work() -> None:
         with pytest.raises(NotReached, match=f"no node of cluster {CLUSTER} is running on this host"):
             async with Client(CLUSTER):
@@ -208,7 +208,7 @@ def test_client_raises_notreached_when_no_node_is_running() -> None:
     run_with_timeout(work())
 
 
-def test_client_raises_notreached_when_the_endpoint_does_not_reply() -> None:
+def test_client_raises_an_error_when_the_endpoint_does_not_reply() -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent_server:
             endpoint = f"tcp://127.0.0.1:{silent_server.getsockname()[1]}"
@@ -219,7 +219,7 @@ def test_client_raises_notreached_when_the_endpoint_does_not_reply() -> None:
     run_with_timeout(work())
 
 
-def test_client_raises_notreached_when_the_host_name_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_raises_an_error_when_the_host_name_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
     # No lookup may leave this machine. Python's resolver is patched. ZeroMQ then tries the name with the C library's
     # resolver, which cannot put an empty label into a DNS query and so rejects the name locally.
     name = "no-such-host..invalid"
@@ -250,7 +250,7 @@ def test_node_of_another_cluster_rejects_the_client(own_runtime_dir: Path) -> No
     run_with_timeout(work())
 
 
-def test_client_raises_notrunning_if_it_is_used_before_it_is_opened() -> None:
+def test_using_a_client_before_opening_it_raises_an_error() -> None:
     async def work() -> None:
         client = Client(CLUSTER)
         with pytest.raises(NotRunning, match="async with"):
@@ -277,7 +277,7 @@ def test_client_enqueues_a_job_and_receives_its_result(own_runtime_dir: Path) ->
     run_with_timeout(work())
 
 
-def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
+def test_client_receives_the_traceback_of_a_failed_job(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.set_capacity(1)
@@ -354,7 +354,7 @@ def test_payload_over_the_cluster_limit_is_rejected_before_it_is_sent(own_runtim
     run_with_timeout(work())
 
 
-def test_long_job_list_is_reassembled_from_parts(own_runtime_dir: Path) -> None:
+def test_client_receives_a_complete_job_list_that_needs_several_messages(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(answer_max_bytes=2_000)
         async with manual_node(own_runtime_dir, limits=limits), Client(CLUSTER) as client:
@@ -399,7 +399,7 @@ def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) 
     run_with_timeout(work())
 
 
-def test_assigned_job_shows_the_name_of_its_node(own_runtime_dir: Path) -> None:
+def test_job_details_name_the_node_that_the_job_is_assigned_to(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.set_capacity(1)
@@ -451,7 +451,7 @@ def test_only_one_job_is_created_when_the_enqueue_reply_is_lost(own_runtime_dir:
     run_with_timeout(work())
 
 
-def test_client_extends_the_enqueue_timeout_by_the_accept_timeout(
+def test_client_waits_longer_for_an_enqueue_reply_than_for_a_query_reply(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZHERO_ACCEPT_TIMEOUT", "60")
@@ -468,7 +468,9 @@ def test_client_extends_the_enqueue_timeout_by_the_accept_timeout(
     run_with_timeout(work())
 
 
-def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_requests_a_result_again_if_the_reply_is_lost(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_module, "LONG_CALL_RESEND_S", 0.1)
 
     async def work() -> None:
@@ -485,7 +487,7 @@ def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pyte
     run_with_timeout(work())
 
 
-def test_client_raises_notreached_when_its_node_stops_replying(own_runtime_dir: Path) -> None:
+def test_client_raises_an_error_when_the_node_stops_replying(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
             node.is_muted = True
@@ -574,7 +576,7 @@ async def two_nodes(root: Path, **client_options: Any) -> AsyncGenerator[tuple[C
         yield (client, one, other) if is_first else (client, other, one)
 
 
-def test_client_switches_nodes_when_its_node_leaves(own_runtime_dir: Path) -> None:
+def test_client_switches_to_another_node_when_the_connected_node_is_shutting_down(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
             node.set_capacity(1)
@@ -658,7 +660,7 @@ def test_job_submitted_just_before_the_client_closes_is_still_accepted(
     run_with_timeout(work())
 
 
-def test_only_idempotent_calls_are_resent_to_another_node_when_one_exits(own_runtime_dir: Path) -> None:
+def test_client_resends_only_idempotent_calls_after_the_connected_node_exits(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             node.is_muted = True
@@ -736,7 +738,7 @@ def test_concurrent_enqueue_calls_are_batched_and_resent_without_duplicates(own_
     run_with_timeout(work())
 
 
-def test_later_calls_are_never_sent_before_an_earlier_batch(own_runtime_dir: Path) -> None:
+def test_batching_does_not_change_the_order_of_client_calls(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job_options: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
@@ -748,7 +750,7 @@ def test_later_calls_are_never_sent_before_an_earlier_batch(own_runtime_dir: Pat
     run_with_timeout(work())
 
 
-def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) -> None:
+def test_batched_request_is_cancelled_only_when_all_of_its_callers_have_cancelled(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.is_muted = True
@@ -764,7 +766,7 @@ def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) 
     run_with_timeout(work())
 
 
-def test_client_closes_only_after_every_call_in_a_partly_refused_batch_is_answered(own_runtime_dir: Path) -> None:
+def test_closing_the_client_waits_until_each_batched_job_is_accepted_or_rejected(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
             async with Client(CLUSTER) as client:
@@ -776,7 +778,7 @@ def test_client_closes_only_after_every_call_in_a_partly_refused_batch_is_answer
     run_with_timeout(work())
 
 
-def test_enqueue_soon_calls_keep_their_order_and_are_batched_into_few_frames(own_runtime_dir: Path) -> None:
+def test_non_blocking_enqueue_calls_are_sent_in_order_and_in_batches(own_runtime_dir: Path) -> None:
     async def work() -> None:
         calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
         async with manual_node(own_runtime_dir) as node:

@@ -146,7 +146,7 @@ def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deploym
     assert not list(old_release.glob(".zhero/*/0"))  # a deploy tool may remove it now
 
 
-def test_nodes_started_by_a_service_and_a_shell_form_one_cluster(
+def test_nodes_form_one_cluster_even_if_only_one_has_an_xdg_runtime_directory(
     shop: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A service has no XDG_RUNTIME_DIR, and a shell has one until its user logs out."""

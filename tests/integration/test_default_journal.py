@@ -98,7 +98,7 @@ def remind_all(program: Program, *people: str) -> None:
     assert sorted(program.reminded()) == sorted(people)
 
 
-def test_killed_program_finds_its_jobs_after_restart(program: Program) -> None:
+def test_jobs_survive_when_the_program_is_killed_and_restarted(program: Program) -> None:
     assert program.run_and_kill("ann", "ben") == ""
     assert program.journals() == ["app/.zhero"]
     remind_all(program, "ann", "ben")

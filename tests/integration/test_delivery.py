@@ -92,7 +92,7 @@ async def wait_until_second_node_listens() -> None:
                 await asyncio.sleep(0.05)
 
 
-def test_job_may_still_run_after_replication_times_out_with_notaccepted(tmp_path: Path) -> None:
+def test_job_may_still_run_after_enqueue_fails_with_a_replication_timeout(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", accept_timeout=2, **COMMON)
         async with node, second_node(tmp_path, "lan") as process:
@@ -126,7 +126,7 @@ def test_accepted_job_runs_after_its_client_exits() -> None:
     asyncio.run(main())
 
 
-def test_enqueue_with_zero_backups_does_not_wait_for_peers(tmp_path: Path) -> None:
+def test_enqueue_does_not_wait_for_other_nodes_when_replication_is_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", backups=0, **COMMON)
         async with node, second_node(tmp_path, "lan") as process:

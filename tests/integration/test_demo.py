@@ -166,7 +166,7 @@ def assert_event_order(lines: Sequence[str]) -> None:
     assert re.fullmatch("\n".join(expected), events), events
 
 
-def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
+def test_demo_displays_node_states_and_progress_in_a_terminal(tmp_path: Path) -> None:
     master_fd, terminal_fd = pty.openpty()
     try:
         process = subprocess.Popen(
@@ -245,7 +245,7 @@ def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
         until(lambda: all(map(is_gone, descendants)), "a child process is still running")
 
 
-def test_ctrl_c_interrupts_the_demo_while_it_computes_the_reference_results(tmp_path: Path) -> None:
+def test_ctrl_c_stops_the_demo_while_it_computes_the_expected_results(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
         until(
             lambda: running.has_printed("analyzing in a plain loop") or running.process.poll() is not None,
@@ -312,7 +312,7 @@ def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     )
 
 
-def test_unexpected_node_exit_is_reported_and_fails_pending_calls(tmp_path: Path) -> None:
+def test_demo_reports_an_error_when_a_node_exits_unexpectedly(tmp_path: Path) -> None:
     async def scenario() -> None:
         output: list[str] = []
         cluster = f"test-demo-{os.getpid()}"

@@ -222,7 +222,7 @@ print(result.status, result.return_value, result.attempts)
     ]
 
 
-def test_invalid_calls_and_options_raise_before_enqueuing(project: Path) -> None:
+def test_invalid_arguments_and_backend_options_raise_errors(project: Path) -> None:
     output = run(
         project,
         """
@@ -300,7 +300,7 @@ except LookupError:
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3", "--threads", "2", "wsgi")
 
 
-def test_task_survives_the_death_of_the_enqueuing_worker(project: Path) -> None:
+def test_job_finishes_after_the_web_worker_that_enqueued_it_is_killed(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         until(lambda: ask("enqueue/0")["members"] == 3)
         job = ask("enqueue/20")
@@ -309,7 +309,7 @@ def test_task_survives_the_death_of_the_enqueuing_worker(project: Path) -> None:
         assert ended["value"] != job["pid"]
 
 
-def test_management_command_acts_as_a_client(project: Path) -> None:
+def test_management_command_can_enqueue_a_job_and_read_the_result(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         ask("enqueue/0")
         command = "from shop.tasks import add; result = add.enqueue(4)\nimport time\n"

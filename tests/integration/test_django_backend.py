@@ -43,7 +43,7 @@ assert hub.job_sync(first.id).params == {"customer": 7, "card": "(hidden)"}
     run(project, PRELUDE + program)
 
 
-def test_task_results_and_signals_include_return_values_and_errors(project):
+def test_django_task_result_contains_the_return_value_or_the_error(project):
     program = """
 seen = {}
 def record(task_result, **_):
@@ -121,7 +121,7 @@ else:
     run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
 
 
-def test_duplicate_enqueued_on_commit_gets_the_id_of_the_existing_job(project):
+def test_duplicate_job_enqueued_in_a_transaction_gets_the_id_of_the_original(project):
     program = """
 from django.db import transaction
 @task(unique="order", backend="after")
@@ -158,7 +158,7 @@ with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
     run(project, PRELUDE + program)
 
 
-def test_immediate_backend_accepts_task_options(project):
+def test_backend_that_runs_tasks_immediately_accepts_the_retries_option(project):
     with (project / "settings.py").open("a") as file:
         file.write('TASKS["now"] = {"BACKEND": "zhero.django.ImmediateBackend"}\n')
     program = f"""
@@ -258,7 +258,7 @@ pytest_plugins = ["zhero.pytest_plugin"]
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
-def test_inline_task_runs_in_the_test_transaction(project, database, request):
+def test_task_run_by_a_test_shares_the_database_transaction_of_that_test(project, database, request):
     settings = 'INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n'
     if database == "postgres":
         server_info = request.getfixturevalue("postgres")

@@ -120,7 +120,7 @@ def test_task_that_is_blocked_in_sync_code_is_requeued(project):
 
 
 @pytest.mark.parametrize("name", ["once", "once_plain"])
-def test_result_of_a_lost_task_has_the_failed_status(project, name):
+def test_task_is_marked_as_failed_when_it_is_lost_with_its_node(project, name):
     checks = """
 import pytest
 from zhero.django.contract import InvalidTask

@@ -105,7 +105,7 @@ def test_doctor_finds_nodes_through_the_runtime_directory_and_seeds(capsys: Capt
         assert "node two" in capsys.readouterr().out
 
 
-def test_member_is_discovered_through_another_node(
+def test_doctor_discovers_other_members_through_one_seed_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
@@ -119,7 +119,7 @@ def test_member_is_discovered_through_another_node(
         assert findings["cluster"]["found"].startswith("2 members")
 
 
-def test_doctor_reports_a_suspended_node_as_a_problem_until_it_resumes(capsys: Capture) -> None:
+def test_doctor_reports_a_problem_only_while_a_node_is_suspended(capsys: Capture) -> None:
     with child("one"), child("two") as stopped:
         entry_of("two")
         until(capsys, "cluster", "2 members")
@@ -169,7 +169,7 @@ def test_doctor_reports_a_seed_of_another_cluster_as_a_problem(capsys: Capture) 
         assert CLUSTER in findings[f"seed {seed}"]["advice"]
 
 
-def test_doctor_accepts_a_bind_address_that_a_member_already_uses(
+def test_doctor_reports_no_problem_if_a_cluster_member_uses_the_configured_port(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     with child("one"):

@@ -72,7 +72,7 @@ async def wait_until(condition: Callable[[], Any]) -> None:
 # --- the folder ---------------------------------------------------------------------------------------------------
 
 
-def test_folder_loads_the_expected_tasks_without_warnings(caplog: pytest.LogCaptureFixture) -> None:
+def test_all_example_tasks_load_without_warnings(caplog: pytest.LogCaptureFixture) -> None:
     loaded = load(TASKS)
     assert {task.name: (task.scope, task.spec.frequency_ms) for task in loaded} == EXPECTED_TASKS
     assert [task.name for task in loaded if not task.description] == []
@@ -156,7 +156,7 @@ def test_only_oversized_log_files_are_deleted(logs: Path) -> None:
     assert (logs / "inner.log" / "x.log").exists()
 
 
-def test_subclass_overrides_log_folder_and_size_limit(logs: Path) -> None:
+def test_subclass_of_the_log_cleanup_task_can_change_the_default_arguments(logs: Path) -> None:
     from tasks.clean_log_files import CleanLogFiles
 
     class CleanOurLogs(CleanLogFiles):

@@ -128,7 +128,9 @@ def test_background_task_runs_again_after_its_worker_is_killed(ask: Callable[...
     assert "ann 7" in notes()
 
 
-def test_only_application_functions_can_run_in_the_background(ask: Callable[..., Any], tmp_path: Path) -> None:
+def test_background_task_must_be_a_function_from_the_applications_own_modules(
+    ask: Callable[..., Any], tmp_path: Path
+) -> None:
     first, *others = ask("refused")
     assert "cannot be imported by other processes" in first
     assert ["this application's modules" in line for line in others] == [True] * 3

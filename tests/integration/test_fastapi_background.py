@@ -113,7 +113,7 @@ def test_websocket_route_of_a_mounted_application_can_use_the_node(client):
 
 
 @pytest.mark.parametrize(("how", "count"), [("plain", 1), ("response", 1), ("raise", 0)])
-def test_jobs_are_enqueued_even_if_fastapi_provides_no_exit_stack(client, monkeypatch, how, count):
+def test_jobs_are_enqueued_even_if_the_internal_cleanup_hook_of_fastapi_is_missing(client, monkeypatch, how, count):
     monkeypatch.setattr("zhero.fastapi._ROUTE_EXIT_STACK", "missing")
     client.post(f"/v2/{how}")
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count

@@ -108,7 +108,7 @@ async def test_results_pass_from_step_to_step() -> None:
         assert not await node.all_jobs()
 
 
-async def test_list_of_steps_becomes_a_list_of_results() -> None:
+async def test_workflow_step_can_receive_the_results_of_other_steps_as_a_list() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("words")
         steps = [flow.add(upper, word) for word in "abc"]
@@ -123,7 +123,7 @@ async def test_step_arguments_and_results_are_converted_to_their_annotated_types
         assert await result_of(flow) == [Word("A"), Word("B")]
 
 
-async def test_mapping_over_an_empty_list_runs_no_job() -> None:
+async def test_applying_a_task_to_each_item_of_an_empty_list_runs_nothing() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("nothing")
         flow.add(join, flow.map(upper, flow.map(upper, flow.add(split, ""))))
@@ -131,7 +131,7 @@ async def test_mapping_over_an_empty_list_runs_no_job() -> None:
         assert RUNS == []
 
 
-async def test_then_method_orders_steps_without_passing_a_result() -> None:
+async def test_workflow_step_can_wait_for_another_step_without_receiving_a_result() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("in order")
         last, first = flow.add(upper, "last"), flow.add(upper, "first")
@@ -166,7 +166,7 @@ async def test_workflow_step_does_not_start_while_its_task_is_paused() -> None:
         assert await job.result(TIMEOUT_S) == "A"
 
 
-async def test_job_view_shows_what_a_step_waits_for() -> None:
+async def test_job_details_list_the_dependencies_of_a_workflow_step() -> None:
     async with TestNode(TASKS, workers=0) as node:
         flow = zhero.Flow("shown")
         flow.add(join, [flow.add(upper, "a"), flow.add(split, "b")])
@@ -262,7 +262,9 @@ async def test_flow_fails_with_a_reason_if_a_step_result_cannot_be_used() -> Non
             await result_of(flow)
 
 
-async def test_cancelled_steps_are_not_reported_lost_at_shutdown(caplog: pytest.LogCaptureFixture) -> None:
+async def test_shutdown_does_not_warn_about_the_remaining_steps_of_a_failed_workflow(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     FAILING.add("a")
     async with TestNode(TASKS):
         flow = zhero.Flow("lost")
@@ -403,7 +405,7 @@ def test_flows_finish_after_the_delayed_queue_owner_is_killed(tmp_path: Path) ->
         assert results == [sum(number * number for number in range(count)) for count in counts]
 
 
-def test_node_validates_step_arguments_from_a_client(tmp_path: Path) -> None:
+def test_node_rejects_a_workflow_with_invalid_arguments_sent_by_a_client(tmp_path: Path) -> None:
     with nodes(tmp_path, 1), zhero.Client(cluster=CLUSTER) as client:
         flow = zhero.Flow("wrong")
         flow.add("add_up", number=flow.add("numbers", count=3))

@@ -18,7 +18,7 @@ async def until_draining(node):
 
 
 @pytest.mark.parametrize("journal", ["none", "configured"])
-async def test_job_can_use_every_feature_while_the_last_node_shuts_down(journal, tmp_path):
+async def test_running_job_can_enqueue_and_await_other_jobs_during_shutdown(journal, tmp_path):
     started, results = asyncio.Event(), []
 
     @zhero.task(max_running=1)
@@ -42,7 +42,7 @@ async def test_job_can_use_every_feature_while_the_last_node_shuts_down(journal,
 
 
 @pytest.mark.parametrize("on_cancel", ["propagates", "returns", "raises"])
-async def test_interrupted_job_resumes_after_any_number_of_restarts(on_cancel, tmp_path):
+async def test_job_resumes_from_its_checkpoint_after_each_node_restart(on_cancel, tmp_path):
     saved = asyncio.Event()
 
     @zhero.task

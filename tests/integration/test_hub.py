@@ -67,12 +67,12 @@ def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> No
     assert [member.name for member in hub.status_sync().members] == ["web-1"]
 
 
-def test_thread_job_frees_its_slot_while_it_waits(node: zhero.Node) -> None:
+def test_synchronous_job_can_wait_for_another_job_even_with_only_one_worker(node: zhero.Node) -> None:
     job = node.enqueue_sync("add_via_subjob", {"a": 2, "b": 3})
     assert node.result_sync(job.id, TIMEOUT_S) == 5
 
 
-def test_blocking_call_on_an_event_loop_is_rejected_with_advice(hub: zhero.Node | zhero.Client) -> None:
+def test_calling_a_blocking_method_from_async_code_raises_a_helpful_error(hub: zhero.Node | zhero.Client) -> None:
     async def call() -> None:
         with pytest.raises(zhero.NotRunning, match=r"`await result\(...\)` here"):
             hub.result_sync("0" * 32)
@@ -88,7 +88,7 @@ def test_client_can_be_used_from_any_event_loop(node: zhero.Node) -> None:
         assert asyncio.run(client.result(job.id, TIMEOUT_S)) == 7
 
 
-def test_sync_client_raises_notreached_when_no_node_is_running() -> None:
+def test_synchronous_client_raises_an_error_when_no_node_is_running() -> None:
     with pytest.raises(zhero.NotReached, match="no node of cluster hub is running on this host"), zhero.Client("hub"):
         pass
 
@@ -145,7 +145,7 @@ def test_job_operations_accept_a_custom_id(
         id_hub.cancel_sync("missing")
 
 
-def test_generated_id_is_required_when_two_tasks_share_a_custom_id(id_hub: zhero.Node | zhero.Client) -> None:
+def test_cancelling_by_custom_id_fails_if_two_jobs_have_that_id(id_hub: zhero.Node | zhero.Client) -> None:
     for task in ("add", "fail"):
         id_hub.enqueue_sync(task, {"a": 1, "b": 2} if task == "add" else {"why": ""}, id="twin", run_in=600)
     with pytest.raises(zhero.ParamsInvalid, match=r"use one of these generated ids instead: [0-9a-f]{32} \(") as caught:
@@ -157,7 +157,7 @@ def test_generated_id_is_required_when_two_tasks_share_a_custom_id(id_hub: zhero
     assert not id_hub.all_jobs_sync()
 
 
-def test_job_from_enqueue_soon_reports_whether_it_already_existed_once_it_is_accepted(node: zhero.Node) -> None:
+def test_job_handle_shows_whether_a_job_with_the_same_id_already_existed(node: zhero.Node) -> None:
     for existed in (False, True):
         job = add.options(id="sum").on(node).enqueue_soon(1, 2)
         job.wait_accepted(TIMEOUT_S)
@@ -167,7 +167,7 @@ def test_job_from_enqueue_soon_reports_whether_it_already_existed_once_it_is_acc
 # --- pages --------------------------------------------------------------------------------------------------------
 
 
-def test_job_list_is_paged_by_due_time(hub: zhero.Node | zhero.Client) -> None:
+def test_job_list_is_sorted_by_due_time_and_split_into_pages(hub: zhero.Node | zhero.Client) -> None:
     ids = [hub.enqueue_sync("add", {"a": 1, "b": n}, run_in=600 - n).id for n in range(5)][::-1]
     first = hub.all_jobs_sync("add", limit=2)
     assert ([*first], first.total) == (ids[:2], 5)

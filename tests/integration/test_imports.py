@@ -43,7 +43,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("has_journal", [False, True])
-def test_node_imports_only_listed_modules_and_none_after_startup(has_journal: bool, tmp_path: Path) -> None:
+def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path) -> None:
     arguments = f"auto {NEEDED} {NEEDED_BY_JOURNAL}" if has_journal else f"none {NEEDED}"
     command = [sys.executable, "-c", PROGRAM, *arguments.split()]
     at_start, later = json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=30))

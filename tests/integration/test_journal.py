@@ -207,7 +207,7 @@ def test_killing_all_nodes_under_load_loses_no_job(workspace: Workspace, seed: i
     asyncio.run(scenario())
 
 
-def test_backups_take_over_from_node_that_never_restarts(workspace: Workspace) -> None:
+def test_backup_nodes_run_the_jobs_of_a_node_that_never_restarts(workspace: Workspace) -> None:
     async def scenario() -> None:
         for number in range(3):
             workspace.start(number)
@@ -295,7 +295,7 @@ def test_one_node_recovers_several_orphaned_journals(
     asyncio.run(scenario())
 
 
-def test_last_node_without_journal_reports_lost_jobs(workspace: Workspace) -> None:
+def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal(workspace: Workspace) -> None:
     async def scenario() -> None:
         process = workspace.start(0, "--no-data", "--drain-timeout", "0.5", data="")
         await wait_for_cluster(1)
@@ -346,7 +346,7 @@ def test_data_directory_in_use_is_refused(workspace: Workspace) -> None:
 
 
 @pytest.mark.parametrize("how", ["cut", "flipped"])
-def test_damaged_journal_is_logged_and_the_backup_takes_over(workspace: Workspace, how: str) -> None:
+def test_backup_node_runs_the_jobs_of_a_node_whose_journal_is_damaged(workspace: Workspace, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):
             workspace.start(number)

@@ -117,7 +117,7 @@ def test_cancelling_a_call_to_aclose_loses_no_job() -> None:
     assert counter.completed == 5
 
 
-def test_lost_jobs_are_logged_if_the_event_loop_ends_during_shutdown(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_logs_unfinished_jobs_if_the_event_loop_ends_during_shutdown(caplog: pytest.LogCaptureFixture) -> None:
     counter = CountingTask(600)
 
     async def main() -> None:
@@ -131,7 +131,7 @@ def test_lost_jobs_are_logged_if_the_event_loop_ends_during_shutdown(caplog: pyt
     assert re.search(r"jobs that will not run node=.* jobs=5$", caplog.text, re.MULTILINE)
 
 
-def test_unclosed_node_stops_with_its_loop_and_logs_lost_jobs(
+def test_node_stops_automatically_when_the_event_loop_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     counter = CountingTask(600)
@@ -348,7 +348,7 @@ def test_start_fails_cleanly_if_no_thread_can_be_started(monkeypatch: pytest.Mon
     node.stop()
 
 
-def test_explicit_data_dir_gets_no_numbered_subdirectory_even_if_it_matches_the_default(tmp_path: Path) -> None:
+def test_journal_is_stored_directly_in_an_explicitly_configured_data_directory(tmp_path: Path) -> None:
     folder = tmp_path / ".zhero" / "shop"
     with started(add, cluster="shop", data_dir=folder):
         assert (folder / "journal.sqlite").exists()
@@ -392,7 +392,7 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
 
 
-def test_stop_method_runs_an_idle_event_loop_until_the_jobs_finish() -> None:
+def test_stopping_a_node_finishes_its_jobs_even_if_the_event_loop_is_idle() -> None:
     counter = CountingTask()
     loop = asyncio.new_event_loop()
     try:

@@ -99,7 +99,7 @@ def test_concurrency_limit_holds_across_three_processes(tmp_path: Path) -> None:
     assert peak_concurrency(runs) == 3
 
 
-def test_take_method_applies_a_rate_limit_to_code_outside_jobs() -> None:
+def test_rate_limit_can_be_used_by_code_outside_a_job() -> None:
     api = zhero.Limit("api", rate="20/s")
     with pytest.raises(zhero.NotBound, match="no node in this process"):
         asyncio.run(api.take())

@@ -92,7 +92,7 @@ def expected_lines(program: str) -> list[str]:
     return re.findall(r"#.*-> (.*)$", program, re.MULTILINE)
 
 
-def test_every_example_program_declares_its_output_and_every_file_is_used() -> None:
+def test_every_example_program_in_the_manual_has_an_expected_output() -> None:
     assert len(PROGRAMS) >= 3
     assert [name for name, program in PROGRAMS.items() if not expected_lines(program)] == []
     assert [section.name for section in SECTIONS if section.files and not section.steps] == []

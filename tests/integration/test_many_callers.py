@@ -84,7 +84,7 @@ async def test_workflows_enqueued_concurrently_each_run_their_own_steps(hub: Hub
     assert [await job.result(TIMEOUT_S) for job in jobs] == [0, 1]
 
 
-async def test_only_the_first_of_two_concurrent_calls_restarts_a_periodic_task(hub: Hub) -> None:
+async def test_stopped_periodic_task_restarts_once_when_two_callers_enqueue_it_concurrently(hub: Hub) -> None:
     await hub.stop_task("tick")
     first, second = await concurrently(hub, hub.enqueue("tick"), hub.enqueue("tick"))
     assert isinstance(first, zhero.Job)
@@ -97,7 +97,7 @@ async def test_invalid_arguments_do_not_fail_the_enqueue_calls_of_other_callers(
     assert [await job.result(TIMEOUT_S) for job in (one, other)] == [7, 7]
 
 
-async def test_each_duplicate_emits_an_event() -> None:
+async def test_node_emits_an_event_for_each_deduplicated_job() -> None:
     async with zhero.Node([once], data_dir="none") as node:
         events = node.events()
         jobs = [once.enqueue_soon(1) for _ in range(3)] + await once.enqueue_many([{"value": 2}] * 2)

@@ -223,7 +223,7 @@ def test_node_joins_a_seed_even_if_the_seed_starts_later(tmp_path: Path, monkeyp
     asyncio.run(main())
 
 
-def test_workers_on_two_hosts_share_one_port_per_host(tmp_path: Path) -> None:
+def test_nodes_form_a_cluster_even_if_several_are_configured_with_the_same_port(tmp_path: Path) -> None:
     """Two web servers with three workers each read the same settings, and a late worker still joins."""
 
     async def main() -> None:
@@ -405,7 +405,7 @@ def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     asyncio.run(main())
 
 
-def test_stopped_process_rejoins_after_sigcont() -> None:
+def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             await wait_joined(one, others=("two",))
@@ -421,7 +421,7 @@ def test_stopped_process_rejoins_after_sigcont() -> None:
     asyncio.run(main())
 
 
-def test_every_cluster_query_names_unresponsive_members() -> None:
+def test_query_results_list_the_members_that_did_not_reply() -> None:
     async def ask(hub: zhero.Node | zhero.Client) -> list[tuple[str, ...]]:
         async with asyncio.TaskGroup() as group:
             asked = [
@@ -449,7 +449,7 @@ def test_every_cluster_query_names_unresponsive_members() -> None:
     asyncio.run(main())
 
 
-def test_graceful_stop_is_reported_as_left() -> None:
+def test_node_that_stops_gracefully_is_reported_as_having_left_the_cluster() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one:
             events = one.events()
@@ -491,7 +491,7 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("how", ["sleep", "spin"])
-def test_node_with_a_blocked_event_loop_is_lagging_but_not_dead(how: str) -> None:
+def test_node_whose_event_loop_is_temporarily_blocked_is_not_declared_dead(how: str) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             await wait_joined(one, others=("two",))
@@ -506,7 +506,7 @@ def test_node_with_a_blocked_event_loop_is_lagging_but_not_dead(how: str) -> Non
     asyncio.run(main())
 
 
-def test_holding_gil_for_three_seconds_causes_no_failover() -> None:
+def test_holding_the_global_interpreter_lock_for_three_seconds_causes_no_failover() -> None:
     async def main() -> None:
         lan = QUICK | {"profile": "lan"}
         async with zhero.Node([], name="one", **lan) as one, child("two", profile="lan") as process:
@@ -574,7 +574,7 @@ def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
     asyncio.run(main())
 
 
-def test_events_reach_a_reader_on_another_loop() -> None:
+def test_node_events_can_be_read_from_another_event_loop() -> None:
     node = zhero.Node([add], name="one", **QUICK)
     node.start()
     try:

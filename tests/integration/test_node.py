@@ -344,7 +344,7 @@ def test_concurrent_enqueue_calls_are_accepted_in_order_until_the_queue_is_full(
     asyncio.run(main())
 
 
-def test_only_one_of_several_concurrent_enqueue_calls_restarts_a_periodic_task(tmp_path: Path) -> None:
+def test_concurrent_enqueue_calls_create_only_one_job_for_a_stopped_periodic_task(tmp_path: Path) -> None:
     @zhero.task(frequency=3_600_000)
     async def hourly() -> None: ...
 
@@ -404,7 +404,7 @@ def test_node_accepts_a_single_task_and_rejects_non_tasks() -> None:
         zhero.Node(3)  # type: ignore[arg-type]
 
 
-def test_registered_actions_can_be_run_through_the_runaction_task() -> None:
+def test_function_registered_as_an_action_can_be_run_as_a_job() -> None:
     async def main() -> None:
         async with zhero.Node([], **NODE_OPTIONS) as node:
 
@@ -431,7 +431,7 @@ def test_node_can_be_started_used_and_stopped_from_synchronous_code() -> None:
         assert node.stop() == 0
 
 
-def test_closing_again_with_zero_timeout_ends_a_shutdown_in_progress() -> None:
+def test_second_close_call_with_zero_timeout_stops_the_node_immediately() -> None:
     @zhero.task
     async def endless() -> None:
         await asyncio.sleep(60)
@@ -496,7 +496,7 @@ def test_job_keeps_running_when_a_blocking_wait_for_its_result_times_out() -> No
         node.stop()
 
 
-def test_node_raises_bindfailed_when_its_port_is_in_use() -> None:
+def test_node_fails_to_start_when_its_port_is_in_use() -> None:
     async def main() -> None:
         async with zhero.Node([], bind="tcp://127.0.0.1:0") as node:
             endpoint = (await node.status()).members[0].endpoint
@@ -518,13 +518,13 @@ def test_starting_and_stopping_nodes_repeatedly_leaks_no_resources() -> None:
     asyncio.run(main())
 
 
-def test_duplicate_task_error_gives_positions_in_the_users_list() -> None:
+def test_error_for_a_duplicate_task_name_gives_the_positions_of_both_tasks() -> None:
     tasks = [zhero.task(name="same")(lambda: 1), zhero.task(name="same")(lambda: 2)]
     with pytest.raises(zhero.TaskDuplicate, match="in item 1 of the list of tasks and in item 2 of"):
         zhero.Node(tasks)
 
 
-def test_job_handle_in_place_of_an_id_raises_a_clear_error() -> None:
+def test_passing_a_job_object_instead_of_a_job_id_raises_an_error() -> None:
     async def work() -> None:
         task = zhero.task(name="one")(lambda: 1)
         async with zhero.Node([task]) as node:

@@ -204,7 +204,7 @@ async def test_error_text_cannot_forge_log_lines(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.parametrize("text", ["123", "null", "é\x9b\x7f\u202e\U000e0001"])
-async def test_json_arguments_are_converted_by_annotation_and_the_result_is_escaped(
+async def test_enqueue_command_escapes_unprintable_characters_in_the_job_result(
     text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with zhero.Node(tasks=[echo]):
@@ -247,7 +247,7 @@ async def test_cancelling_the_save_of_a_checkpoint_logs_no_error(task: Any, capl
     assert [record for record in caplog.records if record.exc_info] == []
 
 
-async def test_error_for_a_deeply_nested_argument_shortens_the_path() -> None:
+async def test_error_message_for_a_deeply_nested_argument_is_shortened() -> None:
     nested: list[Any] = []
     for _ in range(1_100):
         nested = [nested]

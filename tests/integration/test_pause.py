@@ -43,7 +43,7 @@ async def paused(node: zhero.Node) -> list[str]:
     return [str(pause) for pause in (await node.status()).pauses]
 
 
-async def test_jobs_that_match_a_paused_argument_value_wait_until_resumed(node: zhero.Node) -> None:
+async def test_pausing_a_task_for_one_argument_value_blocks_only_matching_jobs(node: zhero.Node) -> None:
     assert await node.pause(send, {"customer": 7}) == []
     seven, eight = await send.enqueue_many([{"customer": 7}, {"customer": 8}])
     assert await eight.result(10) == "hi 8"

@@ -63,7 +63,7 @@ def marks(*of: tuple[int, int, float, bool]) -> list[Mark]:
     return [Mark(number, process, at, end) for number, process, at, end in of]
 
 
-def test_interrupted_job_counts_as_stranded_until_it_starts_again() -> None:
+def test_benchmark_measures_the_time_until_an_interrupted_job_starts_again() -> None:
     found = marks(
         (0, DEAD, 1.0, False),
         (0, DEAD, 1.1, True),
@@ -78,14 +78,14 @@ def test_interrupted_job_counts_as_stranded_until_it_starts_again() -> None:
     )
 
 
-def test_job_that_finishes_long_after_the_others_counts_as_stranded() -> None:
+def test_benchmark_reports_the_delay_of_a_job_that_finishes_very_late() -> None:
     found = marks((0, ALIVE, 2.1, False), (0, ALIVE, 2.2, True), (1, ALIVE, 62.0, False), (1, ALIVE, 62.1, True))
     assert analyze_kill(found, 2, 2.0, KILLED_PIDS) == Outcome(
         2, running=0, lost=0, again=0, stranded=1, stranded_s=pytest.approx(60.1)
     )
 
 
-def test_unfinished_job_is_counted_as_lost_once() -> None:
+def test_benchmark_counts_jobs_that_never_finish_as_lost() -> None:
     found = marks((0, DEAD, 1.9, False), (1, ALIVE, 1.9, False), (1, ALIVE, 2.0, True))
     assert analyze_kill(found, 3, 2.0, KILLED_PIDS) == Outcome(
         3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0
@@ -117,7 +117,9 @@ def test_missing_python_version_is_reported(monkeypatch: pytest.MonkeyPatch, tmp
         environments.python_of((9, 1))
 
 
-def test_failed_peer_installation_is_reported_without_raising(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_benchmark_report_lists_a_library_that_could_not_be_installed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     def fails(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
         return subprocess.CompletedProcess(command, 1, "", "ERROR: no network\n")
 
@@ -150,7 +152,7 @@ def results_of_two() -> Results:
     return results
 
 
-def test_report_compares_zhero_with_the_best_comparable_library_in_each_round() -> None:
+def test_report_compares_zhero_with_the_best_library_that_has_similar_guarantees() -> None:
     """Throughput goals consider only peers that acknowledge a job after it has run."""
     results = results_of_two()
     found = {(measure.name, measure.against): measure for measure in measures(results)}
@@ -165,7 +167,7 @@ def test_report_compares_zhero_with_the_best_comparable_library_in_each_round() 
     assert json.loads(json.dumps(report)) == report
 
 
-def test_text_report_shows_guarantees_rates_and_kills() -> None:
+def test_text_report_shows_the_measurements_and_notes_that_redis_has_no_persistence() -> None:
     output = format_results(results_of_two(), Report("question", {}))
     assert "Redis runs without persistence" in output
     assert "50,000..100,000" in output
@@ -177,7 +179,7 @@ def test_text_report_shows_guarantees_rates_and_kills() -> None:
 
 
 @pytest.mark.parametrize("name", ["zhero", "zhero alone", "zhero journal"])
-def test_zhero_adapter_completes_a_round(name: str, tmp_path: Path) -> None:
+def test_benchmark_of_zhero_runs_the_expected_number_of_jobs(name: str, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
     amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)
     tmp_path.chmod(0o700)
@@ -187,7 +189,7 @@ def test_zhero_adapter_completes_a_round(name: str, tmp_path: Path) -> None:
     assert all(cost > 0 for cost in round_result.figures.values())
 
 
-def test_closed_deployment_leaves_no_processes(tmp_path: Path) -> None:
+def test_benchmark_cleanup_stops_the_producer_and_worker_processes(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
 
     async def main() -> list[int]:

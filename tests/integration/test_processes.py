@@ -440,7 +440,7 @@ async def pid_in(file: Path) -> int:
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancel", "close"])
-def test_stopped_job_is_killed_with_its_subprocesses(module: Path, tmp_path: Path, how: str) -> None:
+def test_stopping_a_job_kills_the_job_process_and_all_subprocesses(module: Path, tmp_path: Path, how: str) -> None:
     async def scenario() -> None:
         pids: list[int] = []
         async with Harness(module, workers=2, timeout_ms=6000 if how == "timeout" else None) as harness:
@@ -461,7 +461,7 @@ def test_stopped_job_is_killed_with_its_subprocesses(module: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("then", ["cancel", "close"])
-def test_job_stopped_during_child_startup_leaves_no_process(
+def test_child_process_exits_if_its_job_is_stopped_during_process_startup(
     module: Path, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     begun, may_go_on = threading.Event(), threading.Event()
@@ -491,7 +491,7 @@ def test_job_stopped_during_child_startup_leaves_no_process(
     asyncio.run(scenario())
 
 
-def test_no_more_children_than_slots_are_started(module: Path) -> None:
+def test_number_of_child_processes_never_exceeds_the_worker_count(module: Path) -> None:
     async def scenario() -> None:
         async with Harness(module, workers=2) as harness:
             jobs = [harness.submit("pid") for _ in range(20)]

@@ -87,7 +87,7 @@ def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
-def test_process_job_runs_after_the_working_directory_is_deleted(tmp_path):
+def test_job_runs_in_a_child_process_after_the_working_directory_is_deleted(tmp_path):
     (tmp_path / "release").mkdir()
     (tmp_path / "jobs.py").write_text("import zhero\n@zhero.task(executor='process')\ndef answer(): return 42\n")
     program = """

@@ -56,7 +56,7 @@ def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     ],
     ids=["asyncio", "exit", "threads"],
 )
-def test_program_without_main_guard_runs_process_jobs(tmp_path: Path, end: str) -> None:
+def test_jobs_run_in_child_processes_even_if_the_script_has_no_main_guard(tmp_path: Path, end: str) -> None:
     (tmp_path / "program.py").write_text(f"{TASK}{MAIN}{end}")
     ran = run(tmp_path, "program.py")
     assert (ran.returncode, ran.stdout) == (0, "12\n"), ran.stderr
@@ -67,7 +67,7 @@ GUARDED = f'{TASK}{MAIN}\nif __name__ == "__main__":\n    asyncio.run(main())\n'
 
 
 @pytest.mark.parametrize("method", ["spawn", "fork"])
-def test_process_job_can_use_a_process_pool(tmp_path: Path, method: str) -> None:
+def test_job_in_a_child_process_can_use_a_process_pool(tmp_path: Path, method: str) -> None:
     (tmp_path / "program.py").write_text(GUARDED)
     ran = run(tmp_path, "program.py", method)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")

@@ -146,7 +146,7 @@ async def stepwise(steps: int) -> str:
     return "done"
 
 
-async def test_following_a_job_yields_each_update_until_the_job_finishes() -> None:
+async def test_client_receives_each_progress_update_of_a_running_job() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1), zhero.Client("progress") as client:
         job = await client.enqueue("stepwise", {"steps": 3})
         reported: list[int] = []

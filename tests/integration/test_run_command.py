@@ -71,7 +71,7 @@ def test_client_keeps_waiting_for_a_result_while_the_only_node_restarts(tmp_path
             assert result.result() == str(folder / "jobs.py")
 
 
-def test_process_job_moves_to_another_node_when_its_code_is_deleted(tmp_path):
+def test_job_runs_on_another_node_if_the_first_nodes_source_files_are_deleted(tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     log = old.with_suffix(".log")
     with running(old, *RUN), connected() as client:
@@ -84,7 +84,7 @@ def test_process_job_moves_to_another_node_when_its_code_is_deleted(tmp_path):
     assert log.read_text().count("! cannot start process jobs") == 1
 
 
-def test_process_job_runs_under_uwsgi(tmp_path):
+def test_job_can_run_in_a_child_process_under_the_uwsgi_web_server(tmp_path):
     uwsgi = Path(sys.executable).with_name("uwsgi")
     if not uwsgi.exists():
         pytest.skip("uWSGI is not installed")

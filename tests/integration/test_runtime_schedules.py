@@ -69,7 +69,7 @@ async def test_schedule_enqueues_a_job_at_each_due_time(node: TestNode) -> None:
     assert plan.next_at == datetime(2026, 1, 4, 9, tzinfo=BERLIN)
 
 
-async def test_creating_a_schedule_again_replaces_it_only_if_the_arguments_differ(node: TestNode) -> None:
+async def test_creating_a_schedule_with_an_existing_name_replaces_the_old_schedule(node: TestNode) -> None:
     for _ in range(3):  # as every worker does at startup
         await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *")
     await node.advance(DAY)
@@ -79,7 +79,7 @@ async def test_creating_a_schedule_again_replaces_it_only_if_the_arguments_diffe
     assert [plan.params for plan in await node.plans()] == [{"customer": 8}]
 
 
-async def test_schedule_runs_on_a_test_node_that_has_no_initial_time() -> None:
+async def test_schedule_runs_in_a_test_that_does_not_set_the_clocks_start_time() -> None:
     ran.clear()
     async with TestNode([sync]) as node:
         await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
@@ -139,7 +139,7 @@ async def test_skipped_runs_do_not_count_towards_the_run_limit(node: TestNode) -
     assert len({job for _, job in ran}) == 2
 
 
-async def test_schedule_catches_up_only_on_the_latest_missed_run(node: TestNode) -> None:
+async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node: TestNode) -> None:
     await node.plan("hourly", sync, {"customer": 7}, cron="0 * * * *")
     await node.pause("runPlan")
     await node.advance(timedelta(hours=5.5))
@@ -174,7 +174,7 @@ async def test_invalid_schedule_is_rejected(
     assert await node.plans() == []
 
 
-async def test_client_cannot_schedule_a_sensitive_argument() -> None:
+async def test_client_cannot_create_a_schedule_that_contains_a_sensitive_argument() -> None:
     async with zhero.Node([call_api]) as node, zhero.Client() as client:
         with pytest.raises(ParamsInvalid, match="token is sensitive"):
             await client.plan("leak", "call_api", {"token": "s3cret"}, cron="@daily")

@@ -126,7 +126,7 @@ def plain_mechanism(zmq_socket: zmq.Socket[bytes]) -> None:
         ("wrong client key", "denied: wrong secret"),
     ],
 )
-def test_unauthenticated_peer_receives_nothing_and_is_counted(
+def test_unauthenticated_peer_is_denied_and_receives_no_messages(
     how: str, reason: str, own_runtime_dir: Path, outsider: zmq.Context[zmq.Socket[bytes]]
 ) -> None:
     async def work() -> None:
@@ -163,7 +163,7 @@ def test_unauthenticated_peer_receives_nothing_and_is_counted(
 
 
 @pytest.mark.parametrize("mechanism", [b"NULL", b"PLAIN"])
-def test_unencrypted_greeting_is_counted_as_not_encrypted(mechanism: bytes) -> None:
+def test_node_counts_unencrypted_connection_attempts_as_denied(mechanism: bytes) -> None:
     async def work() -> None:
         async with node() as one:
             with socket.create_connection(address_of_node(one)) as outsider:  # a libzmq socket might disconnect first
@@ -193,7 +193,7 @@ def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
     context.destroy(0)
 
 
-def test_zap_handler_of_the_application_cannot_admit_peers_to_the_node() -> None:
+def test_applications_own_zeromq_authenticator_cannot_grant_access_to_the_node() -> None:
     """Each ZeroMQ context has one ZAP handler, and the node does not use the application's context."""
 
     async def work() -> None:

@@ -118,7 +118,9 @@ def test_running_a_task_inline_changes_no_queue_or_schedule(scope: Any) -> None:
 # --- row 6 and T22: runAction -------------------------------------------------------------------------------------
 
 
-def test_job_fails_if_its_action_is_unknown_or_raises(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_fails_if_the_requested_function_is_unknown_or_raises_an_exception(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def main() -> None:
         async with zhero.Node(drain_timeout=5) as node:
 
@@ -183,7 +185,7 @@ def test_enqueue_raises_when_node_is_full_or_not_running() -> None:
 # --- row 21 and T18: arguments ----------------------------------------------------------------------------------------
 
 
-def test_arguments_round_trip_inline_and_on_every_executor() -> None:
+def test_arguments_keep_their_values_and_types_however_the_task_is_run() -> None:
     async def main() -> None:
         async with zhero.Node([same, same_in_a_thread, same_in_a_process], drain_timeout=5) as node:
             for name in ("same", "same_in_a_thread", "same_in_a_process"):
@@ -216,7 +218,7 @@ def test_arguments_are_copied_at_enqueue_time() -> None:
 
 
 @pytest.mark.parametrize("invalid", [object(), [1, {"deep": object()}], lambda: None, 3 + 4j])
-def test_unserializable_argument_is_refused_by_name(invalid: Any) -> None:
+def test_error_for_an_unserializable_argument_names_the_argument(invalid: Any) -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             for submit in (same.run, same.enqueue):
@@ -267,7 +269,7 @@ def test_job_never_starts_before_its_due_time() -> None:
 # --- row 23: toAnnounce -------------------------------------------------------------------------------------------
 
 
-def test_job_with_announce_disabled_logs_only_its_errors(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_errors_are_logged_for_a_job_whose_announce_option_is_false(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "zhero")
 
     @zhero.task
@@ -454,7 +456,7 @@ def test_node_without_workers_accepts_jobs_but_runs_none() -> None:
     asyncio.run(main())
 
 
-def test_identical_enqueues_each_run_once() -> None:
+def test_identical_jobs_are_not_deduplicated_by_default() -> None:
     runs = 0
 
     @zhero.task
@@ -506,7 +508,7 @@ def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixtu
 # --- row 31 and T1 ------------------------------------------------------------------------------------------------
 
 
-def test_five_periodic_tasks_share_one_slot_and_keep_their_period() -> None:
+def test_periodic_tasks_that_share_one_worker_never_run_too_early() -> None:
     ended: dict[str, list[float]] = {f"tick{number}": [] for number in range(5)}
     too_soon: list[str] = []
 
@@ -547,7 +549,7 @@ def test_startup_log_shows_the_journal_location(caplog: pytest.LogCaptureFixture
 # --- startup errors ---------------------------------------------------------------------------------------------------
 
 
-def test_startup_error_is_typed_and_leaves_no_state_behind(tmp_path: Path) -> None:
+def test_failed_startup_raises_a_specific_error_that_suggests_a_fix(tmp_path: Path) -> None:
     (tmp_path / "taken").touch()
 
     async def main() -> None:

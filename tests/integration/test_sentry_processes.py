@@ -96,7 +96,7 @@ def test_job_that_keeps_killing_nodes_is_reported_once(tmp_path, scenario):
     assert [event[:2] for event in events] == [["kills_node", ["Poisoned"]]]
 
 
-def test_failure_is_reported_once_with_task_middleware(tmp_path):
+def test_failure_is_reported_once_if_both_node_and_task_use_the_sentry_middleware(tmp_path):
     node_pid, events = run(tmp_path, "children")
     assert [(task, *kinds, "node" if pid == int(node_pid) else "child") for task, kinds, pid in events] == [
         ("raises", "ValueError", "child"),

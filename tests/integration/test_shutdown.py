@@ -69,7 +69,7 @@ def test_program_exits_after_its_jobs_finish(tmp_path: Path) -> None:
     assert notes(tmp_path) == list("123456")
 
 
-def test_process_jobs_can_start_during_program_exit(tmp_path: Path) -> None:
+def test_job_can_start_in_a_child_process_while_the_program_is_exiting(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(
         "import pathlib, zhero\n\n"
         "@zhero.task(executor='process')\n"
@@ -103,7 +103,7 @@ threading.Thread(target=later).start()
     assert notes(tmp_path) == list("123")
 
 
-def test_program_logs_that_it_waits_at_exit_and_counts_the_lost_jobs(tmp_path: Path) -> None:
+def test_exiting_program_logs_the_number_of_jobs_that_will_not_run(tmp_path: Path) -> None:
     result = run_program(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
     assert "waiting up to 3 s for jobs" in result.stderr
     assert re.search(r"jobs that will not run node=.* jobs=3$", result.stderr, re.MULTILINE)
@@ -126,7 +126,7 @@ def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
     assert notes(tmp_path) == list("12")
 
 
-def test_asyncio_program_with_unclosed_node_logs_lost_jobs(tmp_path: Path) -> None:
+def test_asyncio_program_logs_the_unfinished_job_count_if_it_never_closes_the_node(tmp_path: Path) -> None:
     program = """
 async def main():
     await node.__aenter__()
@@ -137,7 +137,7 @@ asyncio.run(main())
     assert re.search(r"jobs that will not run node=.* jobs=3$", run_program(tmp_path, program).stderr, re.MULTILINE)
 
 
-def test_idle_event_loop_is_run_at_exit_so_that_jobs_finish(tmp_path: Path) -> None:
+def test_jobs_finish_at_exit_even_if_the_event_loop_is_no_longer_running(tmp_path: Path) -> None:
     program = """
 loop = asyncio.new_event_loop()
 loop.run_until_complete(node.__aenter__())
@@ -276,7 +276,7 @@ def test_zhero_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) 
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "0\n")
 
 
-def test_zhero_run_in_an_event_loop_or_thread_suggests_an_alternative(tmp_path: Path) -> None:
+def test_run_function_raises_a_helpful_error_inside_an_event_loop_or_background_thread(tmp_path: Path) -> None:
     program = """
 async def main():
     try:
@@ -296,7 +296,7 @@ threading.Thread(target=thread).start()
     assert ["await zhero.serve(node)" in result.stdout, "node.start() and node.stop()" in result.stdout] == [True, True]
 
 
-def test_node_stops_in_the_parent_process_of_a_reloader(tmp_path: Path) -> None:
+def test_node_in_the_parent_process_stops_when_the_flask_reloader_starts(tmp_path: Path) -> None:
     """`python app.py` with `app.run(debug=True)`: both processes run the whole program."""
     (tmp_path / "app.py").write_text(
         START

@@ -43,7 +43,7 @@ def test_single_job_runs_within_one_loop_iteration():
     assert run_on_idle_node(scenario) == ["accepted", "job", "turned"]
 
 
-def test_calls_made_without_yielding_to_the_event_loop_are_processed_together():
+def test_no_job_starts_until_the_caller_yields_to_the_event_loop():
     async def scenario(note, seen):
         low, gone = await note.enqueue("low"), await note.enqueue("gone")
         await note.options(priority=5).enqueue("high")
@@ -64,7 +64,7 @@ def test_waiting_caller_resumes_before_the_next_job_starts():
 
 
 @pytest.mark.parametrize("how", ["cancelled before", "cancelled after", "ends with its job"])
-def test_job_runs_even_if_worker_coroutines_exit_just_before_or_after_the_enqueue(how):
+def test_new_job_runs_even_if_the_worker_coroutines_are_cancelled(how):
     def cancel_workers():
         workers = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-worker"]
         assert workers
@@ -86,7 +86,7 @@ def test_job_runs_even_if_worker_coroutines_exit_just_before_or_after_the_enqueu
     assert run_on_idle_node(scenario) == ["job"]
 
 
-def test_delayed_job_becomes_due_while_jobs_run_back_to_back():
+def test_snoozed_job_resumes_on_time_while_the_worker_is_busy_with_other_jobs():
     seen = []
 
     @zhero.task

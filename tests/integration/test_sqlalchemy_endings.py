@@ -192,7 +192,7 @@ def test_jobs_wait_for_the_outer_transaction_of_a_connection(make_engine, in_pro
 
 
 @pytest.mark.parametrize(("ending", "expected"), [("commit", [1]), ("rollback", [])])
-def test_jobs_are_enqueued_only_after_every_bound_connection_commits(in_production, ending, expected):
+def test_session_with_two_connections_enqueues_jobs_only_after_both_connections_commit(in_production, ending, expected):
     with create_engine("sqlite://").connect() as orders, create_engine("sqlite://").connect() as invoices:
         Base.metadata.create_all(orders)
         Base.metadata.create_all(invoices)
@@ -205,7 +205,7 @@ def test_jobs_are_enqueued_only_after_every_bound_connection_commits(in_producti
     assert in_production() == expected
 
 
-def test_session_bound_to_engines_enqueues_its_jobs_when_it_commits(make_engine, in_production):
+def test_session_that_uses_an_engine_enqueues_jobs_on_commit(make_engine, in_production):
     place_order(Session(binds={Order: make_engine()}), 1)
     assert in_production() == [1]
 
@@ -259,7 +259,7 @@ def test_jobs_match_the_committed_rows_after_a_database_error_is_caught(
     assert in_production() == rows == ([2] if engine.name == "postgresql" else [1, 2])
 
 
-def test_plain_function_is_rejected():
+def test_function_that_is_not_a_task_cannot_be_enqueued():
     with Session() as session, pytest.raises(zhero.TaskInvalid, match=r"@zhero\.task"):
         enqueue_after_commit(session, print)
 
@@ -358,13 +358,13 @@ def test_session_commit_enqueues_jobs_in_tests_that_use_an_external_transaction(
     assert "32 passed" in ran.stdout, ran.stdout
 
 
-def test_testnode_enqueues_jobs_without_waiting_for_the_connection_to_commit(make_engine, enqueued):
+def test_node_for_testing_enqueues_jobs_without_waiting_for_the_connection_to_commit(make_engine, enqueued):
     with make_engine().begin() as connection:
         place_order(Session(connection), 1)
         assert enqueued() == [1]
 
 
-def test_arguments_are_copied_and_size_checked_before_the_commit(enqueued):
+def test_arguments_are_copied_and_validated_before_the_transaction_commits(enqueued):
     with Session() as session, session.begin():
         numbers = [1]
         enqueue_after_commit(session, send, numbers)

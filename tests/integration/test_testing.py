@@ -95,14 +95,14 @@ async def test_job_that_awaits_a_delayed_job_resumes_when_the_clock_advances() -
         assert [await job.result(timeout=5) for job in jobs] == ["a", "b"]
 
 
-async def test_clock_runs_at_normal_speed_between_calls_to_advance() -> None:
+async def test_clock_keeps_running_in_real_time_after_it_is_advanced() -> None:
     async with TestNode([note]) as node:
         job = await note.options(run_in=HOUR).enqueue("soon")
         await node.advance(HOUR - 0.2)
         assert await job.result(timeout=30) == "soon"
 
 
-async def test_timeout_error_of_advance_names_the_job_that_is_still_running() -> None:
+async def test_error_names_the_running_job_when_advancing_the_clock_times_out() -> None:
     release = asyncio.Event()
 
     @zhero.task(name="stay")
@@ -125,7 +125,9 @@ async def test_jobs_can_be_inspected_with_zero_workers() -> None:
         assert (job.name, job.params, job.state) == ("note", {"what": "x"}, "ready")
 
 
-async def test_node_stays_isolated_despite_project_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: object) -> None:
+async def test_node_for_testing_ignores_the_cluster_settings_in_environment_variables(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: object
+) -> None:
     settings = {"CLUSTER": "app", "JOIN": "tcp://127.0.0.1:1", "DATA_DIR": f"{tmp_path}/data", "BACKUPS": "2"}
     for name, value in {**settings, "PARTITION": "majority", "QUORUM": "3", "SECRET_FILE": "/none"}.items():
         monkeypatch.setenv(f"ZHERO_{name}", value)
@@ -151,7 +153,7 @@ def test_clock_can_be_advanced_without_asyncio() -> None:
         node.stop()
 
 
-async def test_advance_method_rejects_invalid_durations_and_calls_in_the_wrong_state() -> None:
+async def test_advancing_the_clock_fails_if_the_duration_is_invalid_or_the_node_stopped() -> None:
     async with TestNode([note]) as node:
         for wrong in (-1, "1 h", timedelta(seconds=-1)):
             with pytest.raises(
@@ -170,7 +172,7 @@ def own_thread() -> int:
     return threading.get_ident()
 
 
-def test_synchronous_test_runs_plain_functions_in_its_own_thread() -> None:
+def test_synchronous_tasks_run_in_the_same_thread_as_the_synchronous_test() -> None:
     node = TestNode([own_thread])
     node.start()
     try:
@@ -243,7 +245,7 @@ async def test_initial_time_without_a_time_zone_is_rejected() -> None:
         TestNode([note], now=datetime(2026, 1, 1))
 
 
-def test_enqueued_method_accepts_a_task_and_rejects_unknown_task_names() -> None:
+def test_enqueued_jobs_can_be_listed_by_task_and_unknown_tasks_raise_an_error() -> None:
     @zhero.task
     def send(order: str) -> None: ...
 

@@ -217,7 +217,7 @@ async def order_of(order: Order) -> Order:
 
 
 @pytest.mark.anyio
-async def test_job_that_does_not_match_the_model_becomes_a_dead_letter() -> None:
+async def test_job_whose_arguments_do_not_match_their_type_annotations_becomes_a_dead_letter() -> None:
     """A member with an older model may enqueue such a job. The error names the field."""
 
     async with zhero.Node(tasks=[order_of], cluster="types") as node:
@@ -235,7 +235,7 @@ async def deploy(version: str, count: int, at: date | None = None, tags: list[st
 
 
 @pytest.mark.anyio
-async def test_command_line_arguments_are_parsed_by_annotation() -> None:
+async def test_command_line_arguments_are_converted_to_the_annotated_parameter_types() -> None:
     texts = {"version": "2", "count": "3", "at": "2026-01-02", "tags": '["a"]'}
     async with zhero.Node(tasks=[deploy], cluster="typed"), zhero.Client("typed") as client:
         job = await enqueue_from_shell(client, "deploy", {}, texts, NO_OPTIONS)

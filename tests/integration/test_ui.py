@@ -13,7 +13,7 @@ import zhero
 PATIENCE_S = 60
 
 
-def test_ui_serves_the_dashboard_and_logs_actions_until_ctrl_c() -> None:
+def test_ui_command_serves_the_dashboard_and_logs_user_actions() -> None:
     command = [sys.executable, "-m", "zhero", "ui", "--no-browser", "--cluster", "shown"]
     node = zhero.Node(cluster="shown", name="one")
     node.start()

@@ -49,7 +49,7 @@ def test_unencodable_result_causes_no_retry_or_dead_letter(tmp_path: Path) -> No
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_unencodable_return_annotation_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_is_logged_if_the_return_type_of_a_task_cannot_be_encoded(caplog: pytest.LogCaptureFixture) -> None:
     def user() -> User: ...  # type: ignore[empty-body]
     def numbers() -> Iterator[int]: ...  # type: ignore[empty-body]
     def maybe() -> User | None: ...

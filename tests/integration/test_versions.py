@@ -114,7 +114,9 @@ def test_newer_node_with_extra_message_fields_joins_and_runs_jobs() -> None:
     run(work())
 
 
-def test_next_protocol_version_is_refused_and_both_nodes_log_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_with_a_newer_protocol_version_cannot_join_and_both_nodes_log_why(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def work() -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="one", profile="fast") as one:
             with other_build(NEXT_VERSION_PATCH) as child:
@@ -206,7 +208,7 @@ class NodeProcess:
         return [int(line.split()[1]) for line in self.lines if line.startswith("occurrence ")]
 
 
-def test_old_member_without_the_task_preserves_its_cron_schedule(tmp_path: Path) -> None:
+def test_cron_schedule_survives_on_an_older_node_that_does_not_define_the_task(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
     with ExitStack() as stack:
         first = NodeProcess(stack, tmp_path, "first", "cron")
@@ -230,7 +232,7 @@ def test_old_member_without_the_task_preserves_its_cron_schedule(tmp_path: Path)
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
-def test_pauses_and_dynamic_schedules_work_when_the_leader_runs_the_previous_release(tmp_path: Path) -> None:
+def test_tasks_can_be_paused_and_scheduled_when_the_leader_runs_the_previous_release(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released", PREVIOUS_VERSION)
 
     async def work(old: NodeProcess) -> None:

@@ -139,7 +139,7 @@ def statuses_of_both_workers(port, **options):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_printed_token_works_on_every_worker_and_after_a_restart(tmp_path, server):
+def test_dashboard_token_works_on_every_server_process_and_survives_a_restart(tmp_path, server):
     with application(tmp_path, server) as port:
         token = print_token(tmp_path)
         assert statuses_of_both_workers(port, token=token) == {200}

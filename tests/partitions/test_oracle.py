@@ -106,7 +106,7 @@ def test_checker_allows_a_second_run_if_the_worker_died_during_the_first_run() -
     assert guarantees(check(observed(call(), kills={"n2": 10.25}), REPEATED)) == ["P2"]
 
 
-def test_checker_allows_skipped_run_numbers_in_a_partition_but_no_long_schedule_gap() -> None:
+def test_checker_allows_only_short_gaps_in_a_schedule_during_a_network_partition() -> None:
     before = [ring(number, 1.05 * number) for number in range(1, 9)]
     apart = observed(cuts=SPLIT, converged_at=[12.5])
     assert check(apart, [*before, ring(11, 11.5, "n3")]) == []

@@ -135,7 +135,7 @@ def test_minority_side_starts_no_jobs_in_majority_mode(number: int, lab: Lab) ->
 
 
 @pytest.mark.timeout(120)
-def test_healed_connection_is_used_promptly_without_failover() -> None:
+def test_enqueue_calls_succeed_soon_after_a_short_network_partition_ends() -> None:
     async def main(folder: Path, lab: Lab) -> None:
         async with Cluster(folder, lab, profile="wan", accept_timeout=60) as cluster:
             await cluster.start(*lab.names)

@@ -141,7 +141,7 @@ def test_history_without_faults_passes_the_checks(verdict_of, name):
     assert verdict.status == "PASS", str(verdict)
 
 
-def test_traceback_in_the_server_output_is_reported_as_a_finding(verdict_of):
+def test_traceback_in_the_server_output_is_reported_as_a_violation(verdict_of):
     output = 'Exception in thread x:\nTraceback (most recent call last):\n  File "x.py", line 1\nKeyError: 1\n'
     assert [finding.text for finding in verdict_of([], output=output).findings] == [
         "traceback in the output of web1: KeyError: 1"
@@ -163,7 +163,7 @@ def test_scenario_that_recorded_no_events_fails(tmp_path):
     assert judge("test", SCENARIOS["steady"], "host", tmp_path).status == "FAIL"
 
 
-def test_reader_waits_for_the_end_of_a_line(tmp_path):
+def test_event_reader_returns_a_line_only_when_the_line_is_complete(tmp_path):
     file = tmp_path / "events.jsonl"
     file.write_text('{"at": 1}\n{"at"')
     reader = EventReader(file)

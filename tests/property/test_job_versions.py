@@ -100,7 +100,7 @@ def test_merge_is_commutative_associative_and_idempotent(a_steps, b_steps, c_ste
 
 @given(changes, changes)
 @search_settings(300)
-def test_older_copy_never_changes_the_shard_that_followed_it(earlier_steps, later_steps) -> None:
+def test_merging_old_and_new_versions_of_a_shard_gives_the_new_version(earlier_steps, later_steps) -> None:
     older = changed("a", original(), earlier_steps)
     newer = changed("b", older, later_steps)
     assert contents(merged("newer first", newer, older)) == contents(newer)

@@ -129,7 +129,7 @@ def job_states(shard: Shard) -> dict[JobId, tuple[object, ...]]:
 
 @given(steps)
 @search_settings(150)
-def test_exported_chunks_reproduce_the_shard(choices: Choices) -> None:
+def test_shard_can_be_rebuilt_from_its_exported_chunks(choices: Choices) -> None:
     log = ShardLog(Shard("own", A, 1, LIMITS))
     apply_choices(log, choices, 1_000)
     copy = copy_of(log.shard, A).shard
@@ -209,7 +209,7 @@ def shard_with_occurrence(primary: Incarnation, number: int, state: str) -> Shar
 
 
 @given(occurrences, occurrences)
-def test_merge_drops_a_waiting_scheduled_job_if_the_other_shard_has_later_runs(
+def test_merge_drops_a_scheduled_run_that_is_pending_when_a_later_run_exists(
     first: tuple[int, str], second: tuple[int, str]
 ) -> None:
     (number, state), behind = max(first, second), min(first, second)
@@ -240,7 +240,7 @@ def test_outdated_scheduled_job_is_dropped_if_its_worker_never_started_it() -> N
 
 
 @pytest.mark.parametrize("case", ["worker is gone", "worker lacks the job"])
-def test_outdated_scheduled_job_that_may_have_started_is_marked_as_lost(case: str) -> None:
+def test_outdated_scheduled_run_is_not_repeated_if_it_may_have_started(case: str) -> None:
     log, ahead = shard_with_occurrence(A, 2, "started"), shard_with_occurrence(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
@@ -259,7 +259,7 @@ def test_outdated_scheduled_job_that_may_have_started_is_marked_as_lost(case: st
 
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_merge_drops_a_waiting_job_that_finished_elsewhere_even_if_no_result_remains(keyed: bool, waits: bool) -> None:
+def test_merge_drops_a_waiting_job_that_already_finished_on_another_node(keyed: bool, waits: bool) -> None:
     header, put_ms = Header("mail", result_ttl_ms=100 if keyed else 0), 1_000
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(header, [(IDS[0], b"")], put_ms, keyed=keyed))
@@ -307,7 +307,7 @@ def test_dead_letter_retried_in_either_copy_of_a_shard_runs_after_a_merge(retrie
     assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
-def test_merge_keeps_a_job_failed_when_the_other_copy_shows_it_as_assigned() -> None:
+def test_failed_job_stays_failed_after_merging_with_an_outdated_copy_of_the_shard() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
     one.append(Assigned([IDS[0]], C))

@@ -124,7 +124,7 @@ def test_damaged_bytes_are_either_decoded_or_refused(frame: Frame, draw: st.Data
 
 @given(FRAMES, st.data())
 @search_settings(300)
-def test_frame_with_an_arbitrary_field_is_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:
+def test_frame_with_a_randomly_changed_field_is_either_decoded_or_refused(frame: Frame, draw: st.DataObject) -> None:
     """Well-formed msgpack of the wrong shape exercises the type and length checks."""
     fields = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
     inner = fields

@@ -16,7 +16,7 @@ KNOWN_FAILURE = pytest.mark.xfail(
 
 
 @pytest.mark.parametrize("seed", [15, pytest.param(22, marks=KNOWN_FAILURE), 23, 38])
-def test_briefly_blocked_loops_violate_no_invariant(seed: int) -> None:
+def test_blocking_the_event_loop_briefly_violates_no_invariant(seed: int) -> None:
     coverage = Simulation(seed, scenario=BLOCKED_LOOPS).run()
     assert coverage["loop blocked"]
     assert not coverage["loop blocked too long"]

@@ -33,17 +33,17 @@ def is_detected(name: str, seed: int) -> bool:
 
 
 @pytest.mark.parametrize("name", ENGINE_MUTATIONS)
-def test_engine_mutation_is_detected(name: str) -> None:
+def test_simulation_detects_each_bug_injected_into_the_engine(name: str) -> None:
     assert any(is_detected(name, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {name}"
 
 
 @pytest.mark.parametrize("name", MEMBERSHIP_MUTATIONS)
-def test_membership_mutation_is_detected(name: str) -> None:
+def test_simulation_detects_each_bug_injected_into_the_membership_protocol(name: str) -> None:
     seeds = range(MEMBERSHIP_SEEDS_MAX, 2 * MEMBERSHIP_SEEDS_MAX)
     assert any(is_detected(name, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {name}"
 
 
-def test_injected_bug_that_no_longer_fits_the_code_is_not_counted_as_detected(monkeypatch) -> None:
+def test_injecting_a_bug_raises_an_error_if_the_patch_is_outdated(monkeypatch) -> None:
     for table in (ENGINE_MUTATIONS, METHODS):
         monkeypatch.setitem(table, "outdated", wrap(Shard, "take_due", lambda original, shard: []))
     with pytest.raises(OutdatedMutation, match="TypeError"):

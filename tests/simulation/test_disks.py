@@ -33,7 +33,7 @@ def test_simulation_with_disks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
-def test_seeds_cover_every_common_disk_situation() -> None:
+def test_simulations_together_cover_all_common_disk_scenarios() -> None:
     summary = SeedSummary()
     for seed in (*SEEDS, *REGRESSION_SEEDS):
         summary.add(seed_result(seed))

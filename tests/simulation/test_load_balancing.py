@@ -68,7 +68,7 @@ def test_idle_cluster_sends_only_heartbeats() -> None:
     assert take_message_counts(cluster) == {}
 
 
-def test_local_job_needs_one_replication_round_trip_to_start() -> None:
+def test_local_job_starts_after_one_round_trip_to_the_backup_node() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=20)
     a = cluster.peers["a"]
     without_workers(cluster.peers["b"])
@@ -85,7 +85,7 @@ def test_local_job_needs_one_replication_round_trip_to_start() -> None:
     assert (before + after)[AppendEntries] <= 3
 
 
-def test_remote_job_needs_one_assignment_and_one_report() -> None:
+def test_running_a_job_on_another_node_needs_one_assignment_and_one_result_message() -> None:
     cluster = form_cluster("a", "b", "c")
     without_workers(cluster.peers["a"])
     jobs: list[JobId] = []
@@ -99,7 +99,7 @@ def test_remote_job_needs_one_assignment_and_one_report() -> None:
     assert counts[AppendEntries] <= 60
 
 
-def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
+def test_number_of_flow_control_messages_does_not_grow_with_the_backlog() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     flow_control_counts: list[int] = []
     for count in (200, 1_000):
@@ -112,7 +112,7 @@ def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
     assert flow_control_counts[1] <= flow_control_counts[0] + 20
 
 
-def test_delayed_job_needs_one_request_to_the_delayed_queue_owner() -> None:
+def test_enqueuing_a_delayed_job_sends_one_request_to_the_leader() -> None:
     cluster = form_cluster("a", "b", "c")
     caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     take_message_counts(cluster)
@@ -126,7 +126,7 @@ def test_delayed_job_needs_one_request_to_the_delayed_queue_owner() -> None:
     assert FLOW_CONTROL.isdisjoint(take_message_counts(cluster))
 
 
-def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
+def test_broadcast_needs_one_assignment_and_one_result_message_per_peer() -> None:
     cluster = form_cluster("a", "b", "c", "d", "e")
     take_message_counts(cluster)
     cluster.peers["a"].put("all")
@@ -136,7 +136,7 @@ def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
     assert len(cluster.started_runs) == 5
 
 
-def test_scheduled_run_needs_no_more_message_types_than_an_ordinary_job() -> None:
+def test_scheduled_runs_use_the_same_message_types_as_ordinary_jobs() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
     take_message_counts(cluster)

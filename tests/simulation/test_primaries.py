@@ -40,7 +40,7 @@ def test_checker_detects_primaries_that_wait_for_each_other(monkeypatch: pytest.
         simulation.run_until(30_000_000)
 
 
-def test_two_primaries_recover_when_each_has_a_newer_copy_of_the_others_shard() -> None:
+def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_primaries() -> None:
     simulation = start_with_newer_replicas()
     simulation.run_until(30_000_000)
     assert [node.engine.shards.jobs_count for node in simulation.live_nodes] == [3, 3]

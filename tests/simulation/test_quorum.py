@@ -36,7 +36,7 @@ def test_simulations_with_low_seed_numbers_never_use_majority_mode() -> None:
         assert draw_majority_mode(seed, options, scenario) == (options, scenario)
 
 
-def test_majority_mode_scenarios_always_restart_nodes() -> None:
+def test_simulations_in_majority_mode_always_restart_the_nodes_that_stop() -> None:
     options, scenario = Simulation(1).options, Scenario(nodes=5)
     drawn: list[tuple[SimOptions, Scenario]] = [
         draw_majority_mode(seed, options, scenario) for seed in range(MAJORITY_FIRST_SEED, MAJORITY_FIRST_SEED + 100)

@@ -73,7 +73,7 @@ PERIODIC = SimTask(TaskSpec("every", frequency_ms=1000), run_ms=(300, 300))
 BROADCAST = SimTask(TaskSpec("all", scope="all"), run_ms=(1, 1))
 
 
-def test_repeated_enqueue_is_accepted_after_its_task_is_removed() -> None:
+def test_resent_enqueue_request_is_accepted_even_if_the_task_was_removed_meanwhile() -> None:
     simulation = simulation_with(SLOW, QUICK)
     first = Enqueue("slow", new_jobs(simulation.local_caller.ids(), 1))
     again = Enqueue("quick", new_jobs(simulation.local_caller.ids(), 1))
@@ -97,7 +97,7 @@ def test_periodic_task_continues_if_its_schedule_is_restarted_during_a_run() -> 
 
 
 @pytest.mark.parametrize("first", ["all", "quick"])
-def test_broadcasts_and_ordinary_jobs_share_one_slot_fairly(first: str) -> None:
+def test_broadcasts_and_ordinary_jobs_share_a_single_worker_fairly(first: str) -> None:
     simulation = simulation_with(BROADCAST, QUICK)
     second = "quick" if first == "all" else "all"
     ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 1)))  # takes the slot
@@ -108,7 +108,7 @@ def test_broadcasts_and_ordinary_jobs_share_one_slot_fairly(first: str) -> None:
     assert [run.header.task for run in starts(simulation)][1:41].count(second) >= 9
 
 
-def test_medium_priority_job_is_not_starved_by_floods_at_other_priorities() -> None:
+def test_medium_priority_job_is_not_starved_by_many_high_and_low_priority_jobs() -> None:
     simulation = simulation_with(QUICK)
     for priority in (50, -50):
         ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 300), priority=priority))
@@ -127,7 +127,7 @@ def test_dead_letter_can_be_retried_after_its_custom_id_has_expired() -> None:
     assert [run.job for run in starts(simulation)] == [job, job]
 
 
-def test_waiting_caller_gets_a_reply_when_the_next_scheduled_run_is_cancelled() -> None:
+def test_cancelling_a_scheduled_run_sends_a_reply_to_the_caller_awaiting_the_result() -> None:
     simulation = simulation_with(PERIODIC)
     (next_occurrence,) = [job for _, job in simulation.node.schedule_model.next_occurrences()]
     assert ask(simulation, AwaitResult(next_occurrence)) is None
@@ -135,7 +135,7 @@ def test_waiting_caller_gets_a_reply_when_the_next_scheduled_run_is_cancelled() 
     assert len(simulation.local_caller.answers) == 2
 
 
-def test_node_with_only_a_cancelled_job_leaves_immediately() -> None:
+def test_cancelled_job_does_not_delay_the_shutdown_of_a_node() -> None:
     simulation = simulation_with(SLOW)
     running, waiting = new_jobs(simulation.local_caller.ids(), 2)
     ask(simulation, Enqueue("slow", [running, waiting]))
@@ -144,7 +144,7 @@ def test_node_with_only_a_cancelled_job_leaves_immediately() -> None:
     assert ask(simulation, Leave(60_000)) == LeaveResult(0)
 
 
-def test_duplicate_executor_reports_are_ignored() -> None:
+def test_duplicate_reports_that_a_job_finished_are_ignored() -> None:
     simulation = simulation_with(QUICK)
     job, _ = enqueued = simulation.local_caller.ids().take(), PARAMS
     ask(simulation, Enqueue("quick", [enqueued]))

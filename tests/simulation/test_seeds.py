@@ -91,12 +91,12 @@ def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, caps
     assert "never received" in capsys.readouterr().out
 
 
-def test_passing_seeds_exit_with_code_zero(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulator_exits_with_code_zero_when_all_simulations_pass(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--jobs", "1"]) == 0
     assert "1 seeds, 0 failed" in capsys.readouterr().out
 
 
-def test_failed_option_reruns_the_seeds_that_failed_in_the_past(
+def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,), "all": (3,)})
@@ -108,7 +108,7 @@ def test_failed_option_reruns_the_seeds_that_failed_in_the_past(
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
 
-def test_soak_option_runs_seeds_until_the_time_limit(
+def test_simulator_in_soak_test_mode_stops_at_the_time_limit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "BATCH_SEEDS", 1)
@@ -116,7 +116,7 @@ def test_soak_option_runs_seeds_until_the_time_limit(
     assert capsys.readouterr().out.startswith("from 3: 1 seeds, 0 failed")
 
 
-def test_large_simulation_fails_if_an_expected_situation_never_occurred(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_of_simulations_fails_if_an_expected_situation_never_occurs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.sim.runner.COVERAGE_MIN_SEEDS", 1)
     summary = SeedSummary()
     summary.add(SeedResult(seed=1))

@@ -74,7 +74,7 @@ def parent_of(span: ReadableSpan) -> int:
     return 0 if span.parent is None else span.parent.span_id
 
 
-def test_immediate_job_continues_the_trace() -> None:
+def test_job_without_a_delay_continues_the_trace_of_the_caller() -> None:
     spans = spans_of(lambda node: charge.enqueue(17))
     span_names = ["request", "enqueue charge", "process charge", "enqueue send_receipt", "process send_receipt"]
     ordered = [span for name in span_names for span in spans[name]]

@@ -148,7 +148,7 @@ def reported() -> list[str]:
         (exits, ["SystemExit"]),
     ],
 )
-def test_failure_outside_the_middleware_is_reported_once(task: Any, expected: list[str]) -> None:
+def test_timeouts_crashes_and_other_job_failures_are_reported_to_sentry(task: Any, expected: list[str]) -> None:
     async def main() -> None:
         async with zhero.Node(tasks=[task], middleware=[Sentry()], data_dir="none"):
             with pytest.raises(zhero.JobFailed):
@@ -161,7 +161,7 @@ def test_failure_outside_the_middleware_is_reported_once(task: Any, expected: li
     assert not EVENTS[-1]["exception"]["values"][-1]["mechanism"]["handled"]
 
 
-def test_poisoned_and_lost_jobs_are_reported_once() -> None:
+def test_jobs_that_fail_because_nodes_died_are_reported_to_sentry() -> None:
     Sentry()
     log = EventLogger(LOG)
     log.log(JobFinished(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
@@ -176,7 +176,7 @@ def test_errors_unrelated_to_jobs_are_still_sent_to_sentry() -> None:
     assert "disk on fire" in event["logentry"]["message"]
 
 
-def test_queue_spans_continue_the_trace_of_the_request() -> None:
+def test_spans_for_enqueuing_and_running_a_job_belong_to_the_same_trace() -> None:
     async def main() -> str:
         async with TestNode([gives_up], middleware=[Sentry()]) as node:
             with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(name="request"):
@@ -229,7 +229,7 @@ async def five() -> int:
 
 
 @pytest.mark.parametrize("monitors", [True, False])
-def test_schedule_created_at_runtime_has_a_monitor_with_its_own_name(monitors: bool) -> None:
+def test_sentry_monitor_is_named_after_the_schedule_created_at_runtime(monitors: bool) -> None:
     async def main() -> None:
         async with TestNode([five], middleware=[Sentry(monitors=monitors)]) as node:
             await node.plan("Sync Acme", five, frequency=300_000)
@@ -242,7 +242,7 @@ def test_schedule_created_at_runtime_has_a_monitor_with_its_own_name(monitors: b
     assert seen == ([("sync-acme", "in_progress", config), ("sync-acme", "ok", config)] if monitors else [])
 
 
-def test_schedules_with_names_that_sentry_rejects_get_separate_monitors() -> None:
+def test_long_or_non_ascii_schedule_names_become_valid_and_distinct_monitor_names() -> None:
     names = ["東京", "大阪", "a" + "x" * 60, "b" + "x" * 60]
 
     async def main() -> None:
@@ -257,7 +257,7 @@ def test_schedules_with_names_that_sentry_rejects_get_separate_monitors() -> Non
     assert all(slug.isascii() and 0 < len(slug) <= 50 for slug in slugs)
 
 
-def test_flow_whose_step_cannot_start_is_reported_once() -> None:
+def test_workflow_step_that_cannot_start_is_reported_to_sentry_once() -> None:
     async def main() -> None:
         async with TestNode([five, charge], middleware=[Sentry()]) as node:
             flow = zhero.Flow("maps over a number")

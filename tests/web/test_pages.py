@@ -150,7 +150,7 @@ def patience() -> None:
     expect.set_options(timeout=PATIENCE_S * 1000)
 
 
-async def test_screens_and_actions_work_while_a_node_is_killed(cluster: Cluster, browser: Browser) -> None:
+async def test_dashboard_keeps_working_after_a_node_is_killed(cluster: Cluster, browser: Browser) -> None:
     tab = await window(browser, cluster.urls[0])
     page, rows = tab.page, tab.page.locator("tbody tr")
     async with zhero.Client() as client:
@@ -226,7 +226,9 @@ async def test_screens_and_actions_work_while_a_node_is_killed(cluster: Cluster,
     assert tab.errors == []
 
 
-async def test_job_data_is_escaped_and_screens_fit_a_phone(cluster: Cluster, browser: Browser) -> None:
+async def test_html_in_job_data_does_not_break_the_dashboard_on_any_screen_size(
+    cluster: Cluster, browser: Browser
+) -> None:
     async with zhero.Client() as client:
         job = await client.enqueue("fail", {"why": HOSTILE_TEXT, "token": "s3cret"}, id=MARKUP)
         await client.enqueue("fail", {"why": "x" * 900_000})

@@ -125,7 +125,7 @@ def test_enqueue_with_the_wait_option_raises_when_the_job_fails() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.SUCCEEDED, Status.FAILED])
-def test_enqueue_with_the_wait_option_prints_each_members_broadcast_outcome(status: Status, capsys: Capture) -> None:
+def test_waiting_for_a_broadcast_prints_the_outcome_from_every_member(status: Status, capsys: Capture) -> None:
     is_success = status is Status.SUCCEEDED
     outcome = (
         Outcome(status, codec.encode(1, "result")) if is_success else Outcome(status, b"", Failure("ValueError", "no"))
@@ -155,7 +155,7 @@ STATUS = ClusterStatus(
 )
 
 
-def test_long_status_shows_members_queues_and_schedules(capsys: Capture) -> None:
+def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Capture) -> None:
     succeeded, _ = run_command(lambda call: STATUS, "status", "--long")
     captured = capsys.readouterr()
     words = captured.out.split()
@@ -354,7 +354,7 @@ def test_job_command_shows_the_outcome_of_a_finished_job(status: Status, capsys:
     ("command", "call", "message"),
     [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")],
 )
-def test_all_option_retries_or_discards_every_failed_job_of_a_task(
+def test_one_command_can_retry_or_discard_all_failed_jobs_of_a_task(
     command: str, call: type[Call], message: str, capsys: Capture
 ) -> None:
     failed_jobs = [
@@ -393,7 +393,7 @@ def test_jobs_command_lists_jobs_whose_arguments_cannot_be_printed(value: Any, c
         assert "add" in capsys.readouterr().out
 
 
-def test_failed_command_prints_each_error_on_one_line(capsys: Capture) -> None:
+def test_list_of_failed_jobs_shows_each_error_on_one_line(capsys: Capture) -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("ValueError", "one\ntwo\x1b[31m"))
     succeeded, client = run_command(lambda call: JobList([job_info({}, JobState.DEAD, outcome)], 1), "failed")
     assert succeeded
@@ -445,7 +445,7 @@ def test_command_that_had_no_effect_reports_this_on_stderr(
 
 
 @pytest.mark.parametrize(("duration", "for_ms"), [("90", 90_000), ("1.5h", 5_400_000), ("2d", 172_800_000)])
-def test_pause_command_sends_its_filter_and_duration_and_names_unreachable_members(
+def test_pause_command_sends_the_argument_filter_and_duration_to_the_node(
     duration: str, for_ms: int, capsys: Capture
 ) -> None:
     succeeded, client = run_command(

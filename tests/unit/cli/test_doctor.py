@@ -95,7 +95,7 @@ def test_doctor_warns_if_other_users_can_read_the_secret_file() -> None:
     assert (item.level, "chmod 600" in item.advice) == ("warning", True)
 
 
-def test_overall_level_is_the_level_of_the_most_severe_finding() -> None:
+def test_overall_result_equals_the_most_severe_check_result() -> None:
     ok, warning, problem = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
     assert [worst_level(observed) for observed in ([], [ok], [ok, warning], [warning, problem, ok])] == [
         "ok",
@@ -154,7 +154,9 @@ def test_settings_are_listed_with_their_origins(monkeypatch: pytest.MonkeyPatch)
     ("limit", "members", "level"),
     [(None, 500, "ok"), (1024, 2, "ok"), (256, 2, "warning"), (64, 2, "problem"), (1024, 100, "warning")],
 )
-def test_descriptor_limit_is_checked_against_cluster_size(limit: int | None, members: int, level: str) -> None:
+def test_doctor_reports_a_file_descriptor_limit_too_low_for_the_cluster_size(
+    limit: int | None, members: int, level: str
+) -> None:
     many = replace(WEB_1, members={str(number): f"web-{number}" for number in range(members)})
     result = finding_for("descriptors", observations(limit, results={ONE: many}))
     assert result.level == level
@@ -215,7 +217,9 @@ def test_runtime_file_left_by_a_dead_node_produces_a_single_warning() -> None:
         (False, {}),  # The endpoint was not probed.
     ],
 )
-def test_runtime_entry_is_not_stale_if_its_node_may_be_alive(is_running: bool, answers: dict[str, NodeProbe]) -> None:
+def test_runtime_file_of_a_node_that_may_be_alive_is_not_considered_stale(
+    is_running: bool, answers: dict[str, NodeProbe]
+) -> None:
     observed = observations(entries=(LocalEntry(entry("web-9"), ONE, is_running),), results=answers)
     assert isinstance(observed.setup, SetupState)
     assert stale_entries(observed.setup) == []
@@ -227,7 +231,7 @@ def test_invalid_runtime_file_produces_a_warning() -> None:
     assert "x.json" in result.found
 
 
-def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
+def test_occupied_port_is_reported_unless_a_cluster_member_is_listening_on_it() -> None:
     port_in_use = observations(settings={"bind": ONE}, bind_error=f"{ONE}: Address already in use")
     assert finding_for("bind", port_in_use).level == "problem"
     assert isinstance(port_in_use.setup, SetupState)
@@ -281,7 +285,7 @@ def test_result_of_the_seed_check_depends_on_which_seed_addresses_respond(
     assert bool(result.advice) is (level != "ok")
 
 
-def test_advice_for_a_seed_differs_between_a_refusal_and_a_timeout() -> None:
+def test_doctor_gives_different_advice_for_refused_and_timed_out_seed_connections() -> None:
     for answer, word in ((REFUSED, "start a node"), (NodeProbe("does not answer"), "cluster garden")):
         assert (
             word
@@ -302,7 +306,7 @@ def test_advice_for_a_seed_differs_between_a_refusal_and_a_timeout() -> None:
         ({"members": None}, "problem", ["does not report its member list"]),
     ],
 )
-def test_responding_node_is_checked_for_version_and_clock(
+def test_doctor_reports_version_mismatch_and_clock_skew_of_other_nodes(
     changes: dict[str, Any], level: str, words: list[str]
 ) -> None:
     result = finding_for("node web-1", observations(results={ONE: replace(WEB_1, **changes)}))

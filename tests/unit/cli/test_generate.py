@@ -67,7 +67,7 @@ def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Captur
     assert "1 passed" in result.stdout
 
 
-def test_invalid_frequency_generates_no_files(tmp_path: Path) -> None:
+def test_no_files_are_generated_if_the_task_frequency_is_invalid(tmp_path: Path) -> None:
     with pytest.raises(TaskInvalid, match=r"frequency 60: .* write frequency=60000"):
         generate("sayHello", "any", 60, tmp_path / "tasks")
     assert not list(tmp_path.iterdir())

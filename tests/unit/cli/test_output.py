@@ -13,7 +13,7 @@ Capture = pytest.CaptureFixture[str]
     ("ms", "expected"),
     [(0, "0ms"), (999, "999ms"), (1500, "1.5s"), (90_000, "1.5m"), (7_200_000, "2h"), (86_400_000, "1d")],
 )
-def test_duration_uses_the_largest_fitting_unit(ms: int, expected: str) -> None:
+def test_duration_is_formatted_in_the_largest_suitable_unit(ms: int, expected: str) -> None:
     assert output.format_duration(ms) == expected
 
 

@@ -26,7 +26,7 @@ def test_parser_keeps_parameter_values_as_raw_text() -> None:
     assert dict(args.params) == {"a": "1", "b": "x y", "c": '{"d":[1]}', "e": "", "f": "NaN", "g": "a=b"}
 
 
-def test_deeply_nested_param_value_stays_text() -> None:
+def test_deeply_nested_json_argument_is_kept_as_a_string() -> None:
     deep = "[" * 100_000
     assert dict(parse("enqueue", "t", "-p", f"a={deep}").params) == {"a": deep}
 

@@ -39,6 +39,6 @@ def test_log_line_uses_the_requested_colour(colour: str, code: str | None) -> No
         ("json:loads", "TypeError"),
     ],
 )
-def test_reference_that_is_not_a_node_is_rejected(reference: str, expected: str) -> None:
+def test_import_path_that_does_not_lead_to_a_node_is_rejected(reference: str, expected: str) -> None:
     with pytest.raises(ConfigError, match=expected):
         import_node(reference)

@@ -33,7 +33,7 @@ def test_screen_shows_queues_members_and_tasks() -> None:
     ]
 
 
-def test_tasks_are_sorted_by_rate_since_previous_sample() -> None:
+def test_tasks_are_sorted_by_recent_throughput() -> None:
     lines = list(render_screen("shop", sample(12.0, add=7, mail=50, new=3, old=2), sample(10.0, add=7, mail=30, old=9)))
     assert [line.split() for line in lines[-4:]] == [
         ["mail", "10.0", "50", "50"],

@@ -131,7 +131,7 @@ def test_loopback_hosts_are_recognized(host: str, expected: bool) -> None:
 # --- names --------------------------------------------------------------------------------------------------------
 
 
-def test_name_resolves_to_each_address_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolving_a_host_name_returns_no_duplicate_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         known = fake_getaddrinfo({"jobs.internal": ["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::7"]})
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", known)
@@ -165,7 +165,9 @@ def test_ip_address_needs_no_lookup(endpoint: str, expected: str) -> None:
 # --- probes -------------------------------------------------------------------------------------------------------
 
 
-def test_probe_reports_a_refusal_only_if_the_connection_is_actually_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_does_not_mistake_a_timeout_or_dns_failure_for_a_refused_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def main() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fake_getaddrinfo({}))
         assert await is_refused(f"tcp://127.0.0.1:{free_port()}")

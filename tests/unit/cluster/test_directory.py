@@ -39,7 +39,7 @@ def mode_of(path: Path) -> int:
 # --- the directory ------------------------------------------------------------------------------------------------
 
 
-def test_directory_is_created_private_with_its_parents(tmp_path: Path) -> None:
+def test_runtime_directory_is_created_with_access_for_its_owner_only(tmp_path: Path) -> None:
     wanted = tmp_path / "a" / "b"
     assert runtime_dir(wanted) == wanted
     assert mode_of(wanted) == 0o700
@@ -266,7 +266,7 @@ def test_invalid_entry_is_skipped(data: bytes, tmp_path: Path) -> None:
     assert directory.entries() == [ENTRY]
 
 
-def test_entry_used_as_the_template_for_invalid_test_entries_is_valid(tmp_path: Path) -> None:
+def test_unmodified_sample_entry_is_accepted_as_valid(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(9).hex()}.json").write_bytes(encoded())

@@ -46,7 +46,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path, monkeypatch)
 
 
-def test_service_and_login_shell_share_node_entries_and_the_key(host: Host) -> None:
+def test_system_service_and_login_shell_see_the_same_nodes_and_secret_key(host: Host) -> None:
     service = host.service()
     secret = service.own_secret()
     service.announce(ENTRY)

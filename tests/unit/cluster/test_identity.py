@@ -37,7 +37,7 @@ def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
         make_key_file(tmp_path / "key")
 
 
-def test_identity_contains_its_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
+def test_node_identity_is_loaded_from_a_key_file_and_an_allow_list(tmp_path: Path) -> None:
     own, other, third = (make_key_file(tmp_path / name) for name in "abc")
     (tmp_path / "allow").write_text(f"# web\n{own} web-1\n\n{other}\n")
     identity = read_identity(tmp_path / "a", (str(tmp_path / "allow"), third, third))

@@ -66,7 +66,9 @@ def test_all_deployed_releases_of_a_project_share_one_cluster(
     assert found.releases == (old, new)
 
 
-def test_projects_in_one_release_have_separate_clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_projects_in_the_same_release_directory_get_different_cluster_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for number in (1, 2):
         release(tmp_path / "releases" / str(number), "web")
         release(tmp_path / "releases" / str(number), "admin")
@@ -77,7 +79,7 @@ def test_projects_in_one_release_have_separate_clusters(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("names", [("shop", "blog"), ("shop1", "shop2"), ("releases/shop", "releases/blog")])
-def test_sibling_directories_are_not_mistaken_for_releases(
+def test_neighbouring_project_directories_are_not_treated_as_releases_of_one_project(
     names: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in names:
@@ -95,7 +97,7 @@ def test_symlinked_working_directory_gives_the_same_cluster(tmp_path: Path, monk
     assert cluster_in(tmp_path / "s", monkeypatch) == cluster_in(folder, monkeypatch) == cluster_name("shop", folder)
 
 
-def test_cluster_names_used_by_older_zhero_versions_are_listed_for_each_release_directory(
+def test_project_lists_the_legacy_cluster_name_of_each_release_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))
@@ -135,7 +137,7 @@ def program(folder: Path, name: str = "main.py") -> Path:
     return folder / name
 
 
-def test_service_started_in_the_root_directory_is_identified_by_its_main_file(tmp_path: Path) -> None:
+def test_cluster_name_comes_from_the_script_location_when_started_in_the_filesystem_root(tmp_path: Path) -> None:
     shop, blog = program(tmp_path / "shop"), program(tmp_path / "blog")
     assert cluster_of_program(shop) == (cluster_name("shop", shop.parent), False)
     assert cluster_of_program(blog) == (cluster_name("blog", blog.parent), False)
@@ -143,14 +145,14 @@ def test_service_started_in_the_root_directory_is_identified_by_its_main_file(tm
     assert cluster_of_program(shop) == cluster_of_program(shop, cwd=shop.parent)
 
 
-def test_service_started_in_the_root_directory_finds_the_project_above_its_script(tmp_path: Path) -> None:
+def test_project_is_found_in_a_parent_directory_of_the_main_script(tmp_path: Path) -> None:
     release(tmp_path, "shop")
     main, other = program(tmp_path / "shop" / "app"), program(tmp_path / "shop" / "app" / "jobs", "__main__.py")
     assert cluster_of_program(main) == cluster_of_program(other) == (cluster_name("shop", tmp_path / "shop"), False)
     assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path / "shop")) == cluster_of_program(main)
 
 
-def test_package_started_in_the_root_directory_is_identified_by_its_parent_folder(tmp_path: Path) -> None:
+def test_cluster_name_comes_from_the_directory_that_contains_the_main_package(tmp_path: Path) -> None:
     program(tmp_path / "app" / "jobs", "__main__.py")
     assert cluster_of_program("-m", "app.jobs", PYTHONPATH=str(tmp_path)) == (
         cluster_name(tmp_path.name, tmp_path),
@@ -158,7 +160,7 @@ def test_package_started_in_the_root_directory_is_identified_by_its_parent_folde
     )
 
 
-def test_command_started_in_the_root_directory_is_identified_by_its_virtual_environment() -> None:
+def test_cluster_name_falls_back_to_the_location_of_the_virtual_environment() -> None:
     """The main file of gunicorn or `zhero` is in a virtual environment, which is usually inside the project."""
     environment = Path(sys.prefix).resolve()
     expected = environment.parent if environment.name == ".venv" else environment

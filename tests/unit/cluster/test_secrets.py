@@ -79,7 +79,7 @@ def test_repr_hides_secrets() -> None:
     assert not [text for text in hidden if text in shown]
 
 
-def test_keyring_listens_with_the_first_secret_and_accepts_every_secret() -> None:
+def test_keyring_uses_the_first_secret_as_its_own_and_accepts_all_configured_secrets() -> None:
     old, new = generate(), generate()
     both = keyring_of(Secret((new, old)), "shop")
     assert both.mark == keys_of(new, "shop").mark
@@ -175,7 +175,7 @@ def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog:
         assert len([text for text in caplog.messages if "can be read by other users" in text]) == warning_count
 
 
-def test_running_node_restores_and_refreshes_the_key_file(tmp_path: Path) -> None:
+def test_refreshing_the_key_file_recreates_it_if_it_was_deleted(tmp_path: Path) -> None:
     secret, file = own_secret(tmp_path), tmp_path / KEY_FILE
     file.unlink()
     refresh_key_file(tmp_path, secret)

@@ -95,7 +95,7 @@ def test_probing_stops_at_the_first_batch_that_contains_a_live_node(
     assert [item.endpoint for item in directory.entries()] == [alive]
 
 
-def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
+def test_node_detects_a_running_node_that_started_earlier_on_the_same_host(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(1, endpoint))  # its boot is 5
@@ -109,7 +109,7 @@ def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("is_older", [True, False])
-def test_first_seed_refresh_returns_as_soon_as_an_older_node_responds(
+def test_initial_discovery_stops_waiting_as_soon_as_an_older_node_responds(
     is_older: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow, alive = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"

@@ -423,14 +423,14 @@ def bytes_of(row: Any) -> bytes:
 # --- types and golden bytes -------------------------------------------------------------------------------------------
 
 
-def test_each_type_has_a_unique_number() -> None:
+def test_each_message_type_has_a_unique_number() -> None:
     kinds = {*get_args(Message), *get_args(Call), *get_args(Answer), *get_args(Entry)}
     assert kinds == TYPE_IDS.keys()
     assert len(set(TYPE_IDS.values())) == len(TYPE_IDS)
     assert all(0 <= number < 128 for number in TYPE_IDS.values())  # Each number fits into one byte.
 
 
-def test_each_type_has_a_sample() -> None:
+def test_test_data_includes_a_sample_of_each_message_type() -> None:
     assert SAMPLES.keys() == TYPE_IDS.keys()
 
 
@@ -578,7 +578,7 @@ def test_id_range_beyond_128_bits_is_rejected() -> None:
         wire.encode(Frame(ME, PEER, [ReportsAcked(SHARD_ID, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
 
 
-def test_column_of_equal_values_is_sent_once() -> None:
+def test_value_shared_by_all_rows_of_a_table_is_encoded_only_once() -> None:
     reports = [RunReport(JobId(index), 1, Disposition.DONE, OUTCOME) for index in range(1, 31)]
     table = row_of(Frame(ME, PEER, [RunsFinished(SHARD_ID, reports, None)]))[3][0][2]
     assert [len(column) for column in table[1:]] == [1, 1, 1, 1, 1]
@@ -602,7 +602,7 @@ def test_consecutive_equal_outcomes_are_sent_once() -> None:
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
-def test_tables_allow_extra_and_missing_optional_columns() -> None:
+def test_decoder_accepts_tables_with_unknown_columns_or_without_optional_columns() -> None:
     frame = Frame(ME, PEER, [RunsFinished(SHARD_ID, [REPORT, REPORT], 3)])
     row = row_of(frame)
     row[3][0][2].append(["a column", "of a later version"])

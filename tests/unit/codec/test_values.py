@@ -174,7 +174,7 @@ def test_later_mutation_does_not_change_encoded_value() -> None:
     assert decode(data) == {"tags": ["a"]}
 
 
-def test_pre_encoded_constants_for_none_and_the_empty_dict_match_the_encoder() -> None:
+def test_precomputed_bytes_for_none_and_an_empty_dict_match_the_encoder_output() -> None:
     assert encode(None, "result") == ENCODED_NONE
     assert encode({}, "params") == NO_PARAMS
 
@@ -454,7 +454,9 @@ SAME_HASHES: list[Callable[[int], Any]] = [
 
 @pytest.mark.parametrize("make", SAME_HASHES, ids=["int", "Decimal", "UUID", "tuple"])
 @pytest.mark.parametrize("kind", [dict.fromkeys, set, frozenset], ids=["dict", "set", "frozenset"])
-def test_colliding_keys_are_rejected(make: Callable[[int], Any], kind: Callable[[list[Any]], Any]) -> None:
+def test_collection_with_too_many_keys_of_the_same_hash_is_rejected(
+    make: Callable[[int], Any], kind: Callable[[list[Any]], Any]
+) -> None:
     few = kind([make(number) for number in range(SAME_HASH_MAX_COUNT)])
     assert decode(encode(few, "params")) == few
     many = [make(number) for number in range(1_000)]
@@ -468,12 +470,12 @@ def test_colliding_keys_are_rejected(make: Callable[[int], Any], kind: Callable[
         decode(payload)
 
 
-def test_many_similar_keys_round_trip() -> None:
+def test_dict_with_many_similar_keys_can_be_encoded_and_decoded() -> None:
     value = {(x, y): Decimal(x) for x in range(-50, 50) for y in range(-50, 50)}
     assert decode(encode(value, "params")) == value
 
 
-def test_deepest_value_fits_in_a_thread_stack() -> None:
+def test_value_at_the_maximum_nesting_depth_does_not_overflow_the_thread_stack() -> None:
     value = nested(lambda value: (nested_lists(value),), EXTENSION_MAX_DEPTH)
     sizes: list[int] = []
     thread = threading.Thread(target=lambda: sizes.append(len(decode(encode(value, "params")))))

@@ -65,7 +65,7 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
 
 
 @pytest.mark.parametrize("disks", [True, False])
-def test_delayed_queue_owner_leaves_last_when_all_nodes_stop(disks):
+def test_leader_waits_for_the_other_node_when_both_shut_down(disks):
     cluster = form_cluster("a", "b", disks=disks)
     owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     start_long_job(cluster, worker)
@@ -76,7 +76,7 @@ def test_delayed_queue_owner_leaves_last_when_all_nodes_stop(disks):
     enqueue(worker, delay_ms=60_000)
 
 
-def test_last_node_runs_the_job_that_a_running_job_waits_for():
+def test_draining_node_starts_a_queued_job_if_a_running_job_needs_the_result():
     cluster = form_cluster("a", disks=True)
     (node,) = cluster.peers.values()
     start_long_job(cluster, node)
@@ -90,7 +90,7 @@ def test_last_node_runs_the_job_that_a_running_job_waits_for():
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_permit_is_kept_until_the_interrupted_run_has_stopped():
+def test_interrupted_job_counts_toward_the_concurrency_limit_until_it_stops():
     cluster = form_cluster("a", "b", specs=(ONE,))
     a, b = cluster.peers.values()
     first = start_long_job(cluster, b, "one")
@@ -122,7 +122,7 @@ def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
         cluster.kill(worker.name)
 
 
-def test_new_member_can_save_a_checkpoint_immediately():
+def test_job_can_save_a_checkpoint_on_a_worker_that_has_just_joined():
     cluster = form_cluster("web", slots=0)
     (job,) = cluster.peers["web"].put("t")
     worker = cluster.start("worker", "web")

@@ -67,7 +67,7 @@ class Deploy:
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("seed", range(30))
-def test_rolling_deploy_loses_and_repeats_no_job(seed: int, disks: bool) -> None:
+def test_rolling_deploy_runs_every_job_exactly_once(seed: int, disks: bool) -> None:
     deploy = Deploy(seed, disks=disks)
     new_nodes = []
     for number in range(deploy.count):
@@ -108,7 +108,7 @@ def test_simultaneous_shutdown_reports_the_lost_jobs(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_leaving_nodes_wait_for_a_successor_that_starts_late(seed: int) -> None:
+def test_stopping_nodes_wait_for_a_new_node_to_take_over_their_jobs(seed: int) -> None:
     """This is what `kill -HUP` does to gunicorn. There is no journal, so a node with delayed jobs must wait."""
     deploy = Deploy(seed, disks=False)
     deploy.delayed += deploy.old[0].put("t", 1, delay_ms=45_000)
@@ -170,7 +170,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
 
 @pytest.mark.parametrize("after_ms", range(16))
 @pytest.mark.parametrize("disks", [False, True])
-def test_job_reports_received_during_a_refused_handoff_are_kept(after_ms, disks) -> None:
+def test_no_job_runs_twice_when_all_nodes_shut_down_simultaneously(after_ms, disks) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=disks)
     peers = list(cluster.peers.values())
     jobs = [job for peer in peers for job in peer.put("t", 20)]

@@ -71,7 +71,7 @@ def mail(*jobs: JobId, size: int = 1, delay_ms: int = 0, priority: int | None = 
 # --- admission --------------------------------------------------------------------------------------------------------
 
 
-def test_enqueue_returns_before_the_job_starts_even_with_a_free_slot() -> None:
+def test_engine_replies_to_an_enqueue_call_before_it_starts_the_job() -> None:
     node = Node(MAIL, capacity=1)
     node.ask(mail(A))
     kinds = [type(effect) for effect in node.effects]
@@ -149,7 +149,7 @@ def test_nearly_full_primary_refuses_new_jobs(limits: Limits) -> None:
     assert node.ask(mail(JobId(97), size=10)) == Accepted([JobId(97)])
 
 
-def test_full_queue_still_accepts_retries_and_scheduled_runs_and_broadcast_child_jobs() -> None:
+def test_queue_size_limit_does_not_block_retries_or_internally_created_jobs() -> None:
     node = Node(MAIL, TICK, CLEAN, limits=Limits(jobs_max=2), capacity=2)
     first, second = node.enqueue("mail", 2)
     node.finished(first, Disposition.RETRY, delay_ms=10)
@@ -187,7 +187,7 @@ def test_repeated_id_in_one_call_keeps_the_first_arguments() -> None:
     assert [(run.job, run.params) for run in node.starts] == [(A, b"first"), (B, b"other")]
 
 
-def test_resent_enqueue_call_is_accepted_even_by_a_full_or_leaving_node() -> None:
+def test_repeated_enqueue_call_succeeds_even_if_the_node_is_full_or_stopping() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(jobs_max=1))
     node.ask(mail(A))
     assert node.ask(mail(A)) == Accepted([A])
@@ -213,7 +213,7 @@ def test_custom_id_is_remembered_after_its_result_expires() -> None:
     assert node.started_jobs == [job]
 
 
-def test_custom_id_expiry_restarts_after_a_dead_letter_retry() -> None:
+def test_retrying_a_dead_letter_restarts_the_deduplication_period_of_its_id() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("mail", "invoice-17")
     call = Enqueue("mail", [(job, NO_PARAMS)], keyed=True)
@@ -236,7 +236,7 @@ def test_delayed_jobs_and_jobs_with_custom_ids_go_to_the_delayed_queue() -> None
     assert [len(log.shard) for log in node.engine.shards] == [1, 3]
 
 
-def test_job_can_override_the_priority_and_announce_options_of_its_task() -> None:
+def test_enqueue_options_override_the_task_defaults() -> None:
     node = Node(TaskSpec("mail", priority=3, announce=True, result_ttl_ms=77), capacity=2)
     node.ask(Enqueue("mail", [(A, NO_PARAMS)]))
     node.ask(Enqueue("mail", [(B, NO_PARAMS)], priority=-1, announce=False))
@@ -257,7 +257,7 @@ def test_changed_task_options_apply_to_the_next_job() -> None:
 
 
 @pytest.mark.parametrize("disposition", list(Disposition))
-def test_every_kind_of_job_report_sets_the_state_and_frees_the_slot(disposition: Disposition) -> None:
+def test_next_job_starts_regardless_of_how_the_previous_job_ended(disposition: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     node.finished(first, disposition, delay_ms=100)
@@ -289,7 +289,7 @@ def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("second", list(Disposition))
-def test_first_of_two_reports_for_one_run_wins(second: Disposition) -> None:
+def test_second_result_for_the_same_job_attempt_is_ignored(second: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.report(node.make_report(job), node.make_report(job, second, delay_ms=10))
@@ -356,7 +356,7 @@ def test_each_cancel_call_asks_the_worker_to_stop_the_assigned_job(started: bool
     assert node.answers == dict.fromkeys(refs, ActionResult(True))
 
 
-def test_job_that_cannot_be_stopped_refuses_cancellation_but_is_not_retried() -> None:
+def test_job_is_not_retried_after_an_unsuccessful_attempt_to_cancel_it() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
@@ -397,7 +397,7 @@ def test_only_dead_letters_can_be_retried_or_discarded() -> None:
 # --- events -----------------------------------------------------------------------------------------------------------
 
 
-def test_routine_job_events_are_emitted_only_while_there_is_a_listener() -> None:
+def test_events_for_normal_job_progress_are_emitted_only_if_there_is_a_listener() -> None:
     node = Node(MAIL, capacity=4)
     single = (JobQueued, JobStarted, JobRetried, JobFinished)
 
@@ -457,7 +457,7 @@ def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
     assert node.messages == [ClientResponse(1, JobResult(A, SUCCESS))]
 
 
-def test_client_may_not_send_leave_requests_or_responses() -> None:
+def test_shutdown_request_or_response_message_from_a_client_is_a_protocol_violation() -> None:
     node = Node(MAIL)
     node.send_from_client("cli", ClientRequest(1, Leave(0)))
     node.send_from_client("cli", ClientResponse(1, ActionResult(True)))
@@ -564,7 +564,7 @@ def test_leaving_node_does_not_wait_for_cancelled_jobs() -> None:
     assert node.ask(Leave(60_000)) == LeaveResult(0)
 
 
-def test_broadcast_lost_at_shutdown_counts_as_one_job() -> None:
+def test_shutdown_counts_each_unfinished_broadcast_as_one_job() -> None:
     node = Node(CLEAN, MAIL, capacity=1)
     (running,) = node.enqueue("mail")
     node.enqueue("clean", 2)
@@ -588,7 +588,7 @@ def test_engine_deadline_is_the_time_of_its_earliest_timer() -> None:
     assert node.engine.deadline_ms() == START_MS + 101
 
 
-def test_every_job_runs_if_the_engine_is_woken_only_at_its_deadlines() -> None:
+def test_engine_requests_a_wakeup_for_every_delayed_or_scheduled_job() -> None:
     node = Node(MAIL, TICK, CLEAN, capacity=3)
     node.enqueue("mail", 3, delay_ms=2500)
     node.enqueue("clean", delay_ms=1200)

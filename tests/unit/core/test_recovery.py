@@ -121,7 +121,7 @@ def test_batched_enqueues_survive_a_crash() -> None:
     assert node.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_crash_loses_only_those_at_most_once_jobs_that_had_started() -> None:
+def test_at_most_once_jobs_survive_a_crash_unless_they_had_started() -> None:
     cluster = single_node_cluster(run_duration_ms=SLOW_MS)
     node = cluster.peers["a"]
     jobs = node.put("once", 6)
@@ -206,7 +206,7 @@ def test_single_node_leaves_its_jobs_in_the_journal() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_full_disk_refuses_new_jobs_and_lets_others_finish() -> None:
+def test_node_with_a_full_disk_refuses_new_jobs_but_finishes_accepted_jobs() -> None:
     cluster = single_node_cluster(run_duration_ms=50)
     node = cluster.peers["a"]
     jobs = node.put("t", 2)
@@ -306,7 +306,7 @@ def test_backups_recover_the_jobs_of_a_missing_node_from_their_journals() -> Non
     assert sum(cluster.peers[name].is_owner for name in rest) == 1
 
 
-def test_repeatedly_crashing_node_still_waits_for_former_peers() -> None:
+def test_node_waits_for_its_former_peers_after_every_restart() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     jobs = cluster.peers["a"].put("t", 3)
     cluster.run(500)
@@ -351,7 +351,7 @@ def replicas_of_two_incarnations(early: str, late: str) -> tuple[Cluster, list[J
     return cluster, jobs
 
 
-def test_node_that_leaves_before_joining_does_not_serve_the_shards_from_its_journal() -> None:
+def test_recovered_shards_stay_inactive_if_the_node_shuts_down_while_joining() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, disks=True)
     assert cluster.peers["a"].is_owner
     crash(cluster, "a", "b")
@@ -363,7 +363,7 @@ def test_node_that_leaves_before_joining_does_not_serve_the_shards_from_its_jour
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
 @pytest.mark.parametrize("apart_ms", [0, 3_000, 20_000])
-def test_only_the_replica_of_the_newest_incarnation_is_taken_over(early: str, late: str, apart_ms: int) -> None:
+def test_failover_uses_only_the_newest_of_two_replicas(early: str, late: str, apart_ms: int) -> None:
     cluster, jobs = replicas_of_two_incarnations(early, late)
     one = restart(cluster, late, early, run_duration_ms=100)
     cluster.run(apart_ms)
@@ -402,7 +402,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
 
 
 @pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
-def test_primary_gives_up_its_shard_if_a_peer_took_over_during_a_partition(
+def test_all_jobs_succeed_after_a_partition_gives_one_shard_two_primaries(
     dies_after_ms: int | None,
 ) -> None:
     """No connected peer declared the primary dead, so it keeps its incarnation and learns of the takeover later."""
@@ -436,7 +436,7 @@ def test_primary_gives_up_its_shard_if_a_peer_took_over_during_a_partition(
     assert is_idle(cluster)
 
 
-def test_restarted_node_resumes_its_jobs_or_accepts_their_takeover() -> None:
+def test_jobs_of_a_killed_node_succeed_whether_it_restarts_early_or_late() -> None:
     for away_ms in (5, 300, 3_000):
         cluster = form_cluster("a", "b", "c", run_duration_ms=300, disks=True)
         jobs = cluster.peers["a"].put("t", 30)
@@ -475,7 +475,7 @@ class JournaledBackup:
 
 
 @pytest.mark.parametrize("more", [False, True])
-def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None:
+def test_backup_does_not_write_log_entries_twice_after_receiving_a_snapshot(more: bool) -> None:
     backup = JournaledBackup()
     for chunk in export_all(backup.shard):
         backup.replicas.handle_snapshot_chunk(backup.shard.primary, SnapshotChunk(backup.shard_id, chunk, True), 1_000)
@@ -504,7 +504,7 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
     assert stored.last_index + len(stored.entries) == 3
 
 
-def test_backup_journals_a_job_as_finished_if_its_result_arrives_later_in_the_snapshot() -> None:
+def test_backup_stores_the_result_of_a_job_that_finishes_during_a_snapshot_transfer() -> None:
     backup = JournaledBackup()
     for chunk in export_jobs(backup.shard, backup.shard.live()):
         backup.replicas.handle_snapshot_chunk(
@@ -523,7 +523,7 @@ def test_backup_journals_a_job_as_finished_if_its_result_arrives_later_in_the_sn
     assert stored.last_index == 2
 
 
-def test_replica_remembers_imported_shards_after_a_restart() -> None:
+def test_restarted_backup_remembers_a_shard_merge_from_the_replication_log() -> None:
     """Otherwise an older replica of the imported shard, on another member, would be taken over as well."""
     backup = JournaledBackup()
     source = ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1)
@@ -538,7 +538,7 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     assert peer.engine._assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
-def test_restarted_backup_remembers_which_shards_were_merged_into_its_replica() -> None:
+def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() -> None:
     backup = JournaledBackup()
     backup.sources.append(source := ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(backup.shard):
@@ -566,7 +566,7 @@ def test_dead_letter_order_survives_a_restart() -> None:
 
 
 @pytest.mark.parametrize("seed", [56, 444, 700])
-def test_repeated_crashes_repeat_no_job_when_disks_differ_in_speed(seed: int) -> None:
+def test_recovery_creates_no_duplicate_jobs_when_nodes_have_different_disk_speeds(seed: int) -> None:
     """A replica is sometimes ahead of its primary's journal, on a different node each time."""
     rng = Random(seed)
     cluster = form_cluster("a", "b", "c", run_duration_ms=SLOW_MS, disks=True)
@@ -600,7 +600,7 @@ def test_backup_acknowledges_only_journaled_entries() -> None:
     assert cluster.runs_of(jobs) == []
 
 
-def test_only_new_jobs_are_refused_when_the_sole_backups_disk_is_full() -> None:
+def test_primary_refuses_new_jobs_while_its_only_backup_has_a_full_disk() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=3_000, disks=True)
     one, other = cluster.peers["a"], cluster.peers["b"]
     jobs = one.put("t", 4)
@@ -639,7 +639,7 @@ def test_node_without_a_journal_persists_nothing() -> None:
     assert not any(isinstance(item, Persist) for item in effects)
 
 
-def test_recovering_node_that_leaves_gives_up_the_delayed_queue_it_just_received() -> None:
+def test_leader_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=True)
     cluster.kill("b")
     cluster.kill("c")

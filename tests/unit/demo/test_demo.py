@@ -99,7 +99,7 @@ def test_each_branching_construct_is_counted(body: str, branches: int) -> None:
     assert counts["branches"] == branches
 
 
-def test_decorators_and_defaults_count_toward_their_function() -> None:
+def test_branches_in_decorators_and_default_arguments_are_counted_for_the_function() -> None:
     counts = analyse_source(b"@a if b else c\ndef f(x=[i for i in y]): pass\n")
     assert counts["most_branching"] == [(2, "f", 2)]
 
@@ -203,7 +203,7 @@ def test_merged_counts_do_not_depend_on_order(tmp_path: Path) -> None:
     assert [path for path, _ in figures["not_parsed"]] == ["c.py"]
 
 
-def test_ranking_is_complete_when_one_file_has_all_top_functions(tmp_path: Path) -> None:
+def test_top_ten_functions_can_all_come_from_one_file(tmp_path: Path) -> None:
     many = "".join(f"def f{i:02}(x):\n" + " if x: pass\n" * (i + 2) for i in range(12))
     write_sources(tmp_path, a="def f(x):\n if x: pass\n", b=many)
     named = merge(analyse_all(tmp_path, ["a.py", "b.py"], lambda: None))["most_branching"]
@@ -244,7 +244,7 @@ def test_evaluation_passes_if_the_demo_had_no_problems() -> None:
     assert evaluation.result_line == "lost=0 equal=yes nodes=3 killed=2"
 
 
-def test_job_without_a_result_counts_as_lost_and_fails_the_comparison() -> None:
+def test_evaluation_fails_if_an_accepted_job_has_no_result() -> None:
     evaluation = evaluate_with(results={"b.py": B})
     assert not evaluation.passed
     assert evaluation.counts_line == "jobs=3 done=2 repeated=0 running=0 untold=0"
@@ -252,7 +252,7 @@ def test_job_without_a_result_counts_as_lost_and_fails_the_comparison() -> None:
     assert evaluation.problems[0] == "1 jobs were accepted but returned no result: a.py"
 
 
-def test_delayed_job_that_never_ran_is_lost() -> None:
+def test_evaluation_reports_a_missing_result_of_the_delayed_job() -> None:
     evaluation = evaluate_with(has_delayed_result=False)
     assert evaluation.result_line == "lost=1 equal=yes nodes=3 killed=0"
     assert evaluation.problems == ("1 jobs were accepted but returned no result: the delayed job",)
@@ -285,7 +285,7 @@ def test_evaluation_allows_a_second_run_if_the_node_died_before_reporting_the_re
     assert evaluation.counts_line == "jobs=3 done=3 repeated=1 running=0 untold=1"
 
 
-def test_kill_of_an_idle_node_reports_no_reruns() -> None:
+def test_evaluation_reports_no_repeated_jobs_when_an_idle_node_is_killed() -> None:
     (impact,) = evaluate_with(kills=[NodeKill("web-1", 3.0)]).interrupted
     assert impact.description == (
         "web-1 was killed with 0 jobs running and 0 finished but not yet reported: none ran again"
@@ -325,19 +325,19 @@ def test_difference_in_any_field_makes_results_unequal(field: str) -> None:
     assert evaluation.result_line == "lost=0 equal=no nodes=3 killed=0"
 
 
-def test_swapped_results_are_unequal_despite_equal_totals() -> None:
+def test_evaluation_detects_results_that_are_swapped_between_two_files() -> None:
     evaluation = evaluate_with(results={"a.py": B, "b.py": A})
     assert merge({"a.py": B, "b.py": A})["branches"] == merge(BOTH)["branches"]
     assert not evaluation.equal
 
 
-def test_result_without_a_logged_run_is_a_problem() -> None:
+def test_evaluation_fails_if_a_result_has_no_matching_run_in_the_log() -> None:
     evaluation = evaluate_with(entries=run_entries("web-1", "a.py", 1.0, 2.0))
     assert not evaluation.passed
     assert evaluation.problems == ("1 files have a result, but no job recorded that it analyzed them: b.py",)
 
 
-def test_running_a_job_that_was_never_accepted_is_a_problem() -> None:
+def test_evaluation_reports_a_job_that_ran_without_being_accepted() -> None:
     runs = [item for path in ("a.py", "b.py", "c.py") for item in run_entries("web-1", path, 1.0, 2.0)]
     assert evaluate_with(entries=runs).problems == (
         "1 files were analyzed although the cluster accepted no job for them: c.py",
@@ -510,7 +510,7 @@ def test_snapshot_lists_current_and_former_members() -> None:
     )
 
 
-def test_empty_snapshot_shows_that_the_demo_is_waiting_for_a_status() -> None:
+def test_status_line_shows_a_waiting_message_until_the_cluster_responds() -> None:
     empty = make_snapshot(view=None, shares={}, killed=(), finished=0)
     assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the cluster to report its status"
 
@@ -538,7 +538,7 @@ def test_output_without_a_terminal_has_no_control_codes(
     assert all(line.isprintable() for line in lines)
 
 
-def test_rich_screen_is_used_only_if_installed_and_not_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_uses_the_rich_library_only_if_it_is_installed_and_enabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert isinstance(screen.choose_screen(plain=True), screen.PlainScreen)
     assert isinstance(screen.choose_screen(plain=False), screen.RichScreen)

@@ -32,7 +32,9 @@ def test_errors_are_logged_even_if_the_logger_is_disabled(zhero_logger: logging.
     assert caplog.records[0].name == "zhero"
 
 
-def test_level_and_filters_of_the_registered_logger_apply(zhero_logger: logging.Logger, caplog: Logs) -> None:
+def test_logger_respects_the_level_and_filters_set_through_the_logging_module(
+    zhero_logger: logging.Logger, caplog: Logs
+) -> None:
     for level in (logging.DEBUG, logging.WARNING, logging.CRITICAL):  # each new level must take effect immediately
         zhero_logger.setLevel(level)
         assert [LOG.isEnabledFor(item) for item in (10, 20, 30, 40, 50)] == [
@@ -78,7 +80,7 @@ def test_task_messages_are_visible_when_logging_is_unconfigured(setup: str, seen
     assert process.stderr.splitlines() == seen
 
 
-def test_job_filter_adds_job_id_and_task(caplog: Logs) -> None:
+def test_logging_filter_adds_the_job_id_and_task_name_to_records(caplog: Logs) -> None:
     caplog.handler.addFilter(zhero.JobFilter())
     log = logging.getLogger("shop")
 

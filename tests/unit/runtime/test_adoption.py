@@ -21,7 +21,7 @@ from zhero.runtime.network.network import NetworkConfig
         ("tcp://0.0.0.0:7040", "tcp://proxy:9000", "tcp://proxy:9000", False),
     ],
 )
-def test_node_recovers_orphaned_journals_only_if_peers_can_reach_it_on_random_ports(
+def test_node_recovers_journals_of_stopped_nodes_only_if_random_ports_are_reachable(
     bind: str, advertise: str | None, endpoint: str, may: bool
 ) -> None:
     config = NetworkConfig("web-1", Cluster("shop"), bind, advertise, "1")

@@ -41,7 +41,7 @@ def make_batches(
     return batches, waiters
 
 
-def test_compatible_calls_share_a_batch_but_get_separate_answers() -> None:
+def test_enqueue_calls_with_the_same_task_and_options_share_a_batch() -> None:
     async def main() -> None:
         (one, other, urgent), waiters = make_batches(call(1), call(2, "u"), call(3), call(4, priority=5))
         assert [job for job, _ in one.call.jobs] == [1, 3]
@@ -90,7 +90,7 @@ def test_refused_batch_is_resubmitted_job_by_job(reason: Refusal) -> None:
     asyncio.run(main())
 
 
-def test_caller_gets_the_answer_unchanged_if_its_batch_has_no_other_calls() -> None:
+def test_reply_is_returned_unchanged_if_the_batch_has_only_one_request() -> None:
     """For a periodic task, the accepted job is its next occurrence, whichever id was requested."""
 
     async def main() -> None:
@@ -120,14 +120,14 @@ def test_every_enqueue_field_is_classified_as_batchable_or_not_batchable() -> No
 
 
 @pytest.mark.parametrize("field", [*SHARED_FIELDS, *UNBATCHABLE_FIELDS])
-def test_calls_that_differ_in_any_field_are_not_batched(field: str) -> None:
+def test_enqueue_calls_with_different_options_are_not_batched_together(field: str) -> None:
     changes: dict[str, Any] = {field: "something"}
     other = batch_key(replace(call(2), **changes))
     assert batch_key(call(1)) not in (None, other)
     assert (other is None) == (field in UNBATCHABLE_FIELDS)
 
 
-def test_batching_does_not_modify_the_first_call() -> None:
+def test_adding_a_second_request_to_a_batch_does_not_modify_the_first_request() -> None:
     async def main() -> None:
         first = call(1)
         make_batches(first, call(2))

@@ -66,7 +66,7 @@ def test_call_from_a_thread_runs_after_callbacks_that_were_scheduled_earlier() -
 
 
 @pytest.mark.parametrize("after", range(3))
-def test_cancelled_call_is_abandoned_in_the_engine(after: int) -> None:
+def test_engine_is_notified_when_a_caller_cancels_a_request(after: int) -> None:
     async def main() -> None:
         engine = FakeEngine()
         future = engine.submit_threadsafe(AwaitResult(JobId(1)))

@@ -41,7 +41,7 @@ def next_of(text: str, after: str) -> str | None:
         ("0 12 * * * Pacific/Apia", "2011-12-29T12:00-10:00", "2011-12-31T00:00+14:00"),  # Samoa skipped 30 December
     ],
 )
-def test_next_occurrence_matches_debian_cron(text: str, after: str, expected: str) -> None:
+def test_next_scheduled_run_time_matches_debian_cron(text: str, after: str, expected: str) -> None:
     assert next_of(text, after) == expected
 
 

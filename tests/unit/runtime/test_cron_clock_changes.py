@@ -151,7 +151,7 @@ def explain_difference(library: str, expression: str, zone: str, at: datetime, *
 
 
 @pytest.mark.parametrize(("zone", "day"), [(zone, day) for zone, days in CHANGES.items() for day in days])
-def test_occurrences_match_the_reference_across_clock_changes(zone: str, day: str) -> None:
+def test_run_times_match_a_reference_cron_implementation_when_daylight_saving_time_changes(zone: str, day: str) -> None:
     since, until = window(zone, day)
     same: Counter[str] = Counter()
     for expression in EXPRESSIONS:

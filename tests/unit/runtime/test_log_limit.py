@@ -31,7 +31,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     return caplog
 
 
-def test_events_about_fake_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
+def test_number_of_log_lines_about_joining_members_is_limited(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     event_logger = EventLogger(logging.getLogger("zhero"), clock)
     for number in range(10 * LINES_MAX_COUNT):

@@ -40,7 +40,7 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         ("/srv/shop/run.py runserver", {}, False),
     ],
 )
-def test_reloader_is_detected_from_command_and_environment(
+def test_django_and_flask_auto_reload_processes_are_detected(
     command: str, variables: dict[str, str], expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "argv", command.split())
@@ -49,7 +49,7 @@ def test_reloader_is_detected_from_command_and_environment(
     assert is_reloader() is expected
 
 
-def test_reloader_process_is_isolated_from_the_cluster_despite_explicit_settings(
+def test_auto_reload_process_does_not_join_the_configured_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reloader's child process needs the port and the journal."""
@@ -85,7 +85,7 @@ def test_unittest_and_django_test_runners_are_detected(command: tuple[str, ...],
     assert not is_test()
 
 
-def test_process_becomes_a_reloader_when_werkzeug_reloader_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_werkzeug_auto_reload_process_is_detected_from_the_imported_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["app.py"])
     monkeypatch.delitem(sys.modules, WERKZEUG_RELOADER_MODULE, raising=False)
     monkeypatch.delitem(sys.modules, "werkzeug", raising=False)
@@ -103,7 +103,7 @@ def test_process_becomes_a_reloader_when_werkzeug_reloader_is_imported(monkeypat
 
 
 @pytest.mark.parametrize("command", ["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"])
-def test_subprocesses_share_the_cluster_of_their_test_run(command: str, tmp_path: Path) -> None:
+def test_subprocess_of_a_test_runner_gets_the_same_cluster_name_as_the_runner(command: str, tmp_path: Path) -> None:
     show = "from zhero.settings.resolve import resolve; print('cluster', resolve().cluster, flush=True)"
     program = f"import subprocess, sys\n{show}\nsubprocess.run([sys.executable, '-c', {show!r}])\n"
     for name in ("test_it.py", "manage.py"):

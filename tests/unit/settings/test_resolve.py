@@ -245,7 +245,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
     assert origins == [f"ZHERO_{variable}" for variable in variables if variable.lower() not in others]
 
 
-def test_file_sets_settings_with_paths_relative_to_it(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "zhero.toml").write_text(
         """
         name = "web 1"
@@ -307,7 +307,7 @@ def test_timedelta_and_path_objects_are_accepted(project: Path) -> None:
     assert settings.runtime_dir == Path("/run/x")
 
 
-def test_engine_limits_follow_the_settings() -> None:
+def test_settings_are_converted_to_the_limits_that_the_engine_uses() -> None:
     durations = {"accept_timeout": 0.2501, "solo_after": timedelta(seconds=7)}
     limits = resolve(max_jobs=10, max_bytes=1000, max_payload=100, id_ttl=1.5, backups=2, **durations).limits
     assert (limits.jobs_max, limits.jobs_max_bytes, limits.payload_max_bytes) == (10, 1000, 100)
@@ -354,7 +354,9 @@ def test_security_settings_come_only_from_the_highest_priority_source(
 
 
 @pytest.mark.parametrize("begin", [PREFIX, SECRET_PREFIX])
-def test_key_passed_as_a_path_is_redacted(begin: str, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_message_hides_a_secret_key_given_instead_of_a_file_path(
+    begin: str, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     key = begin + generate().removeprefix(PREFIX)
     own, listed = project / "own", project / "allow.txt"
     public = make_key_file(own)
@@ -374,7 +376,7 @@ def test_key_passed_as_a_path_is_redacted(begin: str, project: Path, monkeypatch
     assert key[-20:] not in error_for()
 
 
-def test_secret_file_is_read_completely_or_rejected(project: Path) -> None:
+def test_secret_file_is_accepted_only_if_its_content_and_permissions_are_valid(project: Path) -> None:
     file = project / "keys"
     first, second = generate(), generate()
     file.write_text(f"# two\n{first}\n\n{second}\n")
@@ -513,7 +515,7 @@ def test_kubernetes_service_variables_are_ignored(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("variable", "text"), [("PORT", "7040"), ("SERVICE", "x"), ("BIND_PORT", "7040"), ("SERVICE_HOSTS", "x")]
 )
-def test_variable_that_only_resembles_a_kubernetes_service_variable_is_rejected(
+def test_unknown_environment_variable_is_rejected_even_if_it_resembles_a_kubernetes_variable(
     variable: str, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
@@ -569,6 +571,6 @@ def test_invalid_toml_error_names_the_file(text: str, project: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["tool = 1", "[tool]\nzhero = 1"])
-def test_non_table_section_is_rejected(text: str, project: Path) -> None:
+def test_pyproject_section_that_is_not_a_toml_table_is_rejected(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_text(text)
     assert "must be a table" in error_for()

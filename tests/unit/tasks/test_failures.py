@@ -115,7 +115,7 @@ def test_discarded_job_records_the_traceback_of_the_original_exception() -> None
     assert "Gone: order 7" in failure.traceback
 
 
-def test_ineffective_retry_options_are_rejected() -> None:
+def test_retry_options_that_would_have_no_effect_are_rejected() -> None:
     with pytest.raises(TaskInvalid, match=r"`retry_on` has no effect with retries=0: set `retries` too"):
         task(retry_on=ConnectionError)(in_a_thread.__wrapped__)
     origin: dict[str, Any] = {"name": "x", "description": "", "scope": "any", "frequency": 0, "discard_on": ValueError}
@@ -124,7 +124,7 @@ def test_ineffective_retry_options_are_rejected() -> None:
         dict_task.handler(None)
 
 
-def test_class_may_have_attributes_named_retry_and_discard() -> None:
+def test_task_class_may_define_attributes_named_retry_and_discard() -> None:
     class Fetch(Task):
         name = "fetch"
         retry = "later"

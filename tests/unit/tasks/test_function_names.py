@@ -41,7 +41,7 @@ def enqueue_jobs(peer: Peer, function: str, count: int = 30, delay_ms: int = 0) 
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000])
-def test_jobs_go_to_members_that_have_their_function(delay_ms: int) -> None:
+def test_job_runs_only_on_nodes_that_define_the_function_of_the_job(delay_ms: int) -> None:
     cluster = two_programs("c")
     a, _, c = cluster.peers.values()
     shop_jobs, blog_jobs, unbound_jobs = (
@@ -57,7 +57,7 @@ def test_jobs_go_to_members_that_have_their_function(delay_ms: int) -> None:
     assert c.events_of(TaskMixed) == [TaskMixed("clean", 2, ("blog:clean", "shop:clean"))]
 
 
-def test_job_waits_for_a_busy_member_with_its_function() -> None:
+def test_job_waits_if_the_only_node_with_the_required_function_is_busy() -> None:
     cluster = two_programs("b", "c")
     for peer in cluster.peers.values():
         peer.run_duration_ms = 500
@@ -66,7 +66,7 @@ def test_job_waits_for_a_busy_member_with_its_function() -> None:
     assert cluster.runs_by_peer(jobs) == {"a": 20}
 
 
-def test_job_with_a_missing_function_runs_by_task_name_and_warns_once() -> None:
+def test_job_with_a_missing_function_uses_another_task_with_the_same_name() -> None:
     cluster = two_programs("b", "c")
     a, b, c = cluster.peers.values()
     jobs = enqueue_jobs(a, "shop:clean", 10, delay_ms=5_000)
@@ -81,7 +81,7 @@ def test_job_with_a_missing_function_runs_by_task_name_and_warns_once() -> None:
     assert all(len(peer.events_of(FunctionMissing)) <= 1 for peer in (b, c))
 
 
-def test_same_named_task_runs_the_job_if_no_node_with_workers_has_its_function() -> None:
+def test_job_runs_elsewhere_if_the_node_that_defines_the_function_has_no_workers() -> None:
     """The only member with the function may be a web server that only enqueues."""
     cluster = two_programs("b", "c")
     a, b, _ = cluster.peers.values()
@@ -148,7 +148,9 @@ def test_function_name_does_not_depend_on_how_python_started(tmp_path: Path) -> 
     assert names == {"app.jobs:clean"}
 
 
-def test_unimportable_task_file_is_named_by_project_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_function_in_an_unimportable_file_is_named_after_the_file_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "clean.py").write_text(PROGRAM)
     monkeypatch.chdir(tmp_path)
@@ -157,7 +159,7 @@ def test_unimportable_task_file_is_named_by_project_path(tmp_path: Path, monkeyp
     assert node.tasks["clean"].function_name == "tasks.clean:clean"
 
 
-def test_programs_without_a_file_are_named_by_their_source(tmp_path: Path) -> None:
+def test_function_name_depends_on_the_source_code_if_the_program_has_no_file(tmp_path: Path) -> None:
     one, same, other = (run_python("-c", PROGRAM + more, cwd=tmp_path) for more in ("", "", "\n"))
     assert one == same != other
 
@@ -172,7 +174,7 @@ def test_callable_object_is_named_after_its_class() -> None:
     )
 
 
-def test_job_runs_whether_it_is_enqueued_by_task_object_or_name_or_dict() -> None:
+def test_job_can_be_enqueued_with_a_task_object_a_name_or_a_dict() -> None:
     @zhero.task
     async def clean() -> None: ...
 

@@ -106,7 +106,7 @@ def test_task_made_from_a_partial_uses_the_description_of_its_function() -> None
     assert task(name="part")(functools.partial(send_email, "ann")).description == "Send one."
 
 
-def test_task_lacks_attributes_that_its_function_lacks() -> None:
+def test_task_has_no_code_attribute_if_the_wrapped_callable_has_none() -> None:
     partial_task = task(name="length")(functools.partial(math.gcd, 8))
     assert not hasattr(partial_task, "__code__")
     assert not inspect.iscoroutinefunction(partial_task)
@@ -154,12 +154,12 @@ def test_task_can_be_mocked_like_a_function() -> None:
     assert asyncio.run(send_email("ann")) == "ann: hi"
 
 
-def test_outer_decorator_can_call_the_task() -> None:
+def test_task_can_be_wrapped_by_another_decorator() -> None:
     assert asyncio.run(decorated("ann")) == "ann: hi"
     assert decorated.__name__ == "send_email"
 
 
-def test_enqueuing_many_jobs_sends_a_single_call(hub: FakeHub) -> None:
+def test_enqueue_many_method_sends_all_jobs_in_one_request(hub: FakeHub) -> None:
     jobs = asyncio.run(add.options(priority=2).enqueue_many([{"a": 1}, {"a": 2, "b": 3}]))
     (call,) = hub.enqueued
     assert [decode(data) for _, data in call.jobs] == [{"a": 1}, {"a": 2, "b": 3}]
@@ -215,7 +215,7 @@ def test_unbound_method_task_is_rejected_with_advice(use: Callable[[], object], 
     assert hub.calls == []
 
 
-def test_same_method_of_two_objects_is_a_duplicate_task() -> None:
+def test_loading_the_same_method_from_two_objects_raises_a_duplicate_task_error() -> None:
     assert [restored.name for restored in load([mailer.send, mailer.send, mailer.send.options(priority=3)])] == ["send"]
     with pytest.raises(TaskDuplicate):
         load([mailer.send, Mailer("bob").send])
@@ -231,7 +231,7 @@ def test_task_wrapped_in_classmethod_is_bound_to_the_class() -> None:
     assert task_from(Report.title).handler(None).call({"end": "!"}) == "Report!"
 
 
-def test_method_task_needs_a_module_name_to_run_in_a_process() -> None:
+def test_method_must_be_assigned_to_a_global_variable_to_run_in_a_subprocess() -> None:
     source = elsewhere.handler(None).source
     assert source is not None
     assert source.attribute == "elsewhere"

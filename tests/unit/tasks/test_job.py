@@ -99,9 +99,7 @@ def test_requested_delay_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
         (datetime(1970, 1, 1, 0, 16, 41, tzinfo=UTC), 1_000_000.0, 1000),
     ],
 )
-def test_conversion_of_a_due_time_to_a_delay_never_makes_the_job_early(
-    run_at: Any, wall_ms: float, expected_ms: int
-) -> None:
+def test_delay_computed_from_a_due_time_is_rounded_up(run_at: Any, wall_ms: float, expected_ms: int) -> None:
     assert NO_OPTIONS.updated(run_at=run_at).delay_ms(wall_ms) == expected_ms
 
 
@@ -282,13 +280,13 @@ def test_cancelled_job_error_has_no_traceback(hub: FakeHub) -> None:
     assert (caught.value.kind, caught.value.remote_traceback) == ("cancelled", "")
 
 
-def test_error_for_a_lost_job_explains_at_most_once_delivery(hub: FakeHub) -> None:
+def test_error_explains_why_an_interrupted_at_most_once_job_is_not_retried(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = result_reply(Outcome(Status.LOST))
     with pytest.raises(JobLost, match=r"tick is lost: .* must not start twice .*at_most_once"):
         asyncio.run(make_job(hub).result())
 
 
-def test_lost_child_job_error_names_its_member() -> None:
+def test_broadcast_error_names_the_member_that_died_before_finishing_the_job() -> None:
     outcomes = Outcomes.of([child_result("a", 1, SUCCEEDED), child_result("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
@@ -311,7 +309,7 @@ def test_result_timeout_does_not_cancel_the_job(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("is_job", [True, False])
-def test_waiting_for_a_result_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> None:
+def test_job_releases_its_worker_while_waiting_for_the_result_of_another_job(hub: FakeHub, is_job: bool) -> None:
     async def main() -> list[int]:
         if is_job:
             RUNNING.set(Mock())
@@ -327,7 +325,7 @@ def test_waiting_for_a_result_frees_a_slot_only_inside_a_job(hub: FakeHub, is_jo
     assert asyncio.run(main()) == [0, is_job, 0]
 
 
-def test_unexpected_reply_type_raises_bug(hub: FakeHub) -> None:
+def test_reply_of_an_unexpected_type_raises_an_internal_error(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = LeaveResult(0)
     with pytest.raises(Bug):
         asyncio.run(make_job(hub).result())
@@ -435,7 +433,7 @@ def test_blocking_calls_respect_their_timeout(hub: FakeHub) -> None:
     assert hub.waiting_count == 0
 
 
-def test_refusal_that_arrives_after_enqueue_soon_returns_is_raised_and_logged(
+def test_job_rejected_after_a_non_blocking_enqueue_raises_an_error_when_waited_for(
     hub: FakeHub, caplog: pytest.LogCaptureFixture
 ) -> None:
     hub.answers[Enqueue] = Refused(Refusal.UNKNOWN_TASK, "tick")
@@ -448,7 +446,7 @@ def test_refusal_that_arrives_after_enqueue_soon_returns_is_raised_and_logged(
     assert len(caplog.records) == 1
 
 
-def test_job_can_be_cancelled_after_its_acceptance_timed_out(hub: FakeHub) -> None:
+def test_job_can_be_cancelled_even_if_the_enqueue_request_timed_out(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: Refused(Refusal.NOT_ACCEPTED, ""), CancelJob: ActionResult(True)}
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(NotAccepted) as caught:
@@ -568,11 +566,11 @@ def test_invalid_job_draft_is_rejected_when_it_is_created(
     assert hub.calls == []
 
 
-def test_draft_requires_a_dict(hub: FakeHub) -> None:
+def test_creating_a_job_draft_from_anything_but_a_dict_raises_an_error(hub: FakeHub) -> None:
     with pytest.raises(ParamsInvalid):
         Draft(hub, TASKS.get, "sendEmail")  # type: ignore[arg-type]
     with pytest.raises(ParamsInvalid, match=r"decorate it with @zhero\.task"):  # `@node.task`
-        Draft(hub, TASKS.get, test_draft_requires_a_dict)  # type: ignore[arg-type]
+        Draft(hub, TASKS.get, test_creating_a_job_draft_from_anything_but_a_dict_raises_an_error)  # type: ignore[arg-type]
 
 
 def test_job_draft_copies_its_arguments_when_it_is_created(hub: FakeHub) -> None:
@@ -592,7 +590,7 @@ def test_enqueuing_a_job_draft_twice_creates_two_jobs(hub: FakeHub) -> None:
     assert first.id != second.id
 
 
-def test_job_draft_keeps_its_delay_after_it_is_run_inline(hub: FakeHub) -> None:
+def test_running_a_job_draft_locally_does_not_clear_the_delay_option(hub: FakeHub) -> None:
     async def main() -> str:
         draft = make_draft(hub, name="sendEmail", runAt=1_005_000, params={"to": "ann"})
         result: str = await draft.run()
@@ -603,7 +601,7 @@ def test_job_draft_keeps_its_delay_after_it_is_run_inline(hub: FakeHub) -> None:
     assert hub.enqueued[0].delay_ms == 5000
 
 
-def test_job_draft_for_a_broadcast_runs_inline_and_receives_the_node(hub: FakeHub) -> None:
+def test_draft_of_a_broadcast_job_can_run_locally_without_being_enqueued(hub: FakeHub) -> None:
     params = {"values": (1, 2)}
     assert asyncio.run(make_draft(hub, name="with_node", params=params).run()) == params
     assert hub.logged == [("here", "info")]
@@ -614,7 +612,7 @@ def test_job_draft_runs_a_sync_function_in_a_thread(hub: FakeHub) -> None:
     assert asyncio.run(make_draft(hub, name="where").run()) != threading.get_ident()
 
 
-def test_cancelling_a_job_draft_cancels_the_job_it_enqueued_last(hub: FakeHub) -> None:
+def test_cancelling_a_job_draft_enqueued_twice_cancels_the_second_job(hub: FakeHub) -> None:
     hub.answers[CancelJob] = ActionResult(True)
 
     async def main() -> bool:
@@ -630,7 +628,7 @@ def test_cancelling_a_job_draft_cancels_the_job_it_enqueued_last(hub: FakeHub) -
 
 
 @pytest.mark.parametrize("field", [job_field.name for job_field in fields(NO_OPTIONS)])
-def test_copying_job_options_handles_every_field(field: str) -> None:
+def test_changing_one_job_option_preserves_all_other_options(field: str) -> None:
     overrides: dict[str, Any] = {field: "something"}
     before = replace(NO_OPTIONS, **overrides)
     assert before.updated(priority=1) == replace(before, priority=1)

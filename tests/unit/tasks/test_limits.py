@@ -21,7 +21,7 @@ class Plan(Enum):
     PAID = "paid"
 
 
-def test_limit_built_from_task_options_is_listed_before_shared_limits() -> None:
+def test_task_lists_its_own_limit_before_the_limits_shared_with_other_tasks() -> None:
     @zhero.task(max_running=3, rate="100/min", limits=[STRIPE])
     def charge() -> None: ...
 
@@ -52,7 +52,7 @@ def test_in_order_option_implies_a_concurrency_limit_of_one() -> None:
         zhero.task(in_order=True, max_running=2, name="deploy")(print)
 
 
-def test_limit_on_a_parameter_records_its_name_and_default_value() -> None:
+def test_parameter_annotation_can_define_a_concurrency_limit_per_argument_value() -> None:
     @zhero.task
     def sync(
         customer: Annotated[int, Limit(running=1)], plan: Annotated[Plan, Limit("plan", running=5)] = Plan.FREE
@@ -106,7 +106,7 @@ def test_broadcast_task_cannot_have_a_limit() -> None:
         def sweep(folder: Annotated[str, Limit(running=1)]) -> None: ...
 
 
-def test_unresolvable_annotation_with_a_limit_is_rejected() -> None:
+def test_limit_in_a_type_annotation_with_an_undefined_name_is_rejected() -> None:
     def sync(customer: Annotated[Unknown, Limit(running=1)]) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
     sync_task = zhero.task(sync)  # no error yet: the name could be defined later in the module

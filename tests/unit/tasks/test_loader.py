@@ -105,7 +105,7 @@ def test_relative_folder_and_single_file_can_be_loaded(tmp_path: Path) -> None:
     assert names(load(str(file))) == ["one"]
 
 
-def test_every_form_of_definition_is_found(tmp_path: Path) -> None:
+def test_loader_finds_tasks_defined_as_functions_classes_objects_and_dicts(tmp_path: Path) -> None:
     code = """
     from types import SimpleNamespace
 
@@ -168,7 +168,7 @@ commands = [{"run": len}]
     assert (loaded.name, loaded.definition.retries) == ("good", 3)
 
 
-def test_imported_proxy_object_is_not_inspected(app: Path) -> None:
+def test_loader_does_not_read_attributes_of_unrelated_imported_objects(app: Path) -> None:
     write(
         app / "lib.py",
         "class Proxy:\n    def __getattr__(self, name):\n        raise RuntimeError(name)\nproxy = Proxy()\n",
@@ -180,7 +180,7 @@ def test_imported_proxy_object_is_not_inspected(app: Path) -> None:
 # --- module names ---
 
 
-def test_application_imports_the_same_task_object(app: Path) -> None:
+def test_loader_and_normal_import_return_the_same_task_object(app: Path) -> None:
     write(app / "tasks" / "mail.py", one_task("send_email"))
     (loaded,) = load("tasks")
     assert importlib.import_module("tasks.mail").send_email is loaded
@@ -209,7 +209,7 @@ def test_task_file_does_not_shadow_an_imported_module(app: Path) -> None:
     assert hasattr(sys.modules["json"], "dumps")
 
 
-def test_imported_task_belongs_to_its_defining_file(app: Path) -> None:
+def test_task_imported_by_several_files_is_loaded_once(app: Path) -> None:
     write(app / "tasks" / "a.py", "from tasks.b import one\n" + one_task("two"))
     write(app / "tasks" / "b.py", one_task("one"))
     write(app / "tasks" / "__init__.py", "from tasks.b import one\n")
@@ -249,7 +249,7 @@ def test_imported_task_belongs_to_its_defining_file(app: Path) -> None:
         ),
     ],
 )
-def test_invalid_file_error_names_file_task_and_option(code: str, message: str, tmp_path: Path) -> None:
+def test_error_for_an_invalid_task_file_names_the_file_and_the_problem(code: str, message: str, tmp_path: Path) -> None:
     write(tmp_path / "good.py", one_task("good"))
     file = write(tmp_path / "tick.py", code)
     with pytest.raises(TaskInvalid, match=message) as caught:
@@ -325,7 +325,7 @@ def test_duplicate_name_error_names_both_list_positions() -> None:
         load([listed, Listed, other])
 
 
-def test_explicitly_listed_module_contributes_the_tasks_that_it_imports(app: Path) -> None:
+def test_loading_a_module_also_loads_the_tasks_that_the_module_imports(app: Path) -> None:
     write(app / "one.py", one_task("one"))
     write(app / "all_tasks.py", "from one import one\nfrom zhero.tasks.task import Task\n" + one_task("two"))
     assert names(load(importlib.import_module("all_tasks"))) == ["one", "two"]
@@ -376,9 +376,7 @@ def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
     assert next(item for item in new if item.name == "two") is next(item for item in old if item.name == "two")
 
 
-def test_edited_file_is_reloaded_even_if_its_size_and_mtime_barely_change(
-    app: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_edited_within_the_same_second_is_reloaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     file = write(app / "tasks" / "one.py", one_task("one", "return 1"))
     reloader = Reloader("tasks")
@@ -412,7 +410,7 @@ def test_reload_picks_up_added_and_removed_files(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("broken", ["def one(:\n", "1 / 0\n", "@task(frequency=5)\ndef one(): ...\n", one_task("two")])
-def test_broken_edit_is_reported_once_and_changes_nothing(broken: str, app: Path) -> None:
+def test_failed_reload_keeps_the_previous_version_of_all_tasks(broken: str, app: Path) -> None:
     one = write(app / "tasks" / "one.py", one_task("one", "return 1"))
     write(app / "tasks" / "two.py", one_task("two", "return 2"))
     alone = write(app / "tasks" / "also.py", one_task("also", "return 3"))

@@ -169,7 +169,7 @@ def test_enqueue_hook_sees_the_error_when_a_job_is_refused() -> None:
     assert SEEN == ["enqueue node unknown 1 False", "refused TaskNotFound"]
 
 
-def test_carry_middleware_restores_context_variables_on_retries() -> None:
+def test_retried_job_sees_the_context_variables_of_the_caller() -> None:
     async def main() -> None:
         async with TestNode([greets]):
             LANGUAGE.set("français")
@@ -185,7 +185,7 @@ def greets_in_child() -> tuple[str, dict[str, str]]:
     return LANGUAGE.get(), zhero.current().headers
 
 
-def test_carry_middleware_passes_context_variables_to_a_child_process() -> None:
+def test_job_in_a_child_process_sees_the_context_variables_of_the_caller() -> None:
     async def main() -> None:
         async with TestNode([greets_in_child]):
             LANGUAGE.set("dansk")
@@ -194,7 +194,7 @@ def test_carry_middleware_passes_context_variables_to_a_child_process() -> None:
     asyncio.run(main())
 
 
-def test_carry_middleware_works_without_asyncio() -> None:
+def test_job_enqueued_from_synchronous_code_sees_the_context_variables_of_the_caller() -> None:
     node = TestNode([greets])
     node.start()
     try:

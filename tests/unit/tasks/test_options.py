@@ -66,7 +66,7 @@ def test_frequency_below_the_minimum_is_rejected(given: Any) -> None:
         options.frequency_ms(given)
 
 
-def test_frequency_error_suggests_the_value_in_milliseconds() -> None:
+def test_error_for_a_too_short_interval_suggests_the_value_in_milliseconds() -> None:
     with pytest.raises(ValueError, match="frequency=5000"):
         options.frequency_ms(5)
 
@@ -186,13 +186,13 @@ def test_at_most_once_delivery_cannot_be_combined_with_retries() -> None:
     assert options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
 
-def test_periodic_task_requires_a_backup() -> None:
+def test_periodic_task_with_replication_disabled_is_rejected() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: backups=0 .* a node failure could skip a run"):
         options.build_definition({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
     assert options.build_definition({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
-def test_max_running_option_creates_a_limit_but_is_rejected_for_broadcasts() -> None:
+def test_max_running_option_sets_a_concurrency_limit() -> None:
     assert options.build_definition({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )
@@ -295,7 +295,7 @@ def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hi
         options.build_definition({"name": "tick", **given}, "task tick")
 
 
-def test_invalid_values_are_tested_for_every_option() -> None:
+def test_every_task_option_has_a_test_case_with_an_invalid_value() -> None:
     (parametrized,) = (
         mark
         for mark in test_invalid_value_error_names_task_and_option.pytestmark  # type: ignore[attr-defined]
@@ -304,7 +304,7 @@ def test_invalid_values_are_tested_for_every_option() -> None:
     assert sorted(field for field, _ in parametrized.args[1]) == sorted(options.NAMES)
 
 
-def test_long_initial_backoff_raises_the_maximum_backoff() -> None:
+def test_maximum_backoff_is_increased_to_match_a_longer_initial_backoff() -> None:
     backoff = options.build_definition({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
     assert backoff.first_ms == backoff.max_ms == 5 * 3600 * 1000
 

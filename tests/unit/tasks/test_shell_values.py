@@ -33,7 +33,7 @@ class Level(IntEnum):
         ("0.1234567890123456789", "0.1234567890123456789"),
     ],
 )  # fmt: skip
-def test_untyped_value_is_parsed_as_json_unless_parsing_would_change_a_number(text: str, value: Any) -> None:
+def test_argument_without_a_type_is_parsed_as_json_or_kept_as_text(text: str, value: Any) -> None:
     got = guess_value(text)
     assert (type(got), got) == (type(value), value)
 
@@ -70,7 +70,7 @@ def test_untyped_value_is_parsed_as_json_unless_parsing_would_change_a_number(te
         (Path, "5", "5"),
     ],
 )
-def test_text_is_parsed_by_its_annotation(hint: Any, text: str, value: Any) -> None:
+def test_command_line_argument_is_converted_to_the_annotated_type(hint: Any, text: str, value: Any) -> None:
     got = parse_as(hint, AnnotationScope(__name__), text)
     assert (type(got), got) == (type(value), value)
 

@@ -176,7 +176,7 @@ def test_dict_passed_by_the_caller_is_copied() -> None:
         (only_varargs, (), {"others": "ann"}, r"params\['others'\]: expected a list"),
     ],
 )
-def test_call_that_does_not_match_is_rejected(
+def test_arguments_that_do_not_match_the_function_signature_are_rejected(
     function: Callable[..., Received], args: Received, kwargs: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
@@ -188,7 +188,7 @@ class Kind(Enum):
 
 
 @pytest.mark.parametrize("annotation", [str, "str", dict[str, str], Kind, str | None, datetime])
-def test_api_parameter_with_a_data_annotation_is_rejected(annotation: Any) -> None:
+def test_parameter_named_api_cannot_be_annotated_with_a_data_type(annotation: Any) -> None:
     def call(api: Any, path: str) -> None: ...
 
     call.__annotations__["api"] = annotation
@@ -199,7 +199,7 @@ def test_api_parameter_with_a_data_annotation_is_rejected(annotation: Any) -> No
 @pytest.mark.parametrize(
     "annotation", [Any, object, "zhero.Node", Holder, Holder | None, Callable[..., Any], "Missing"]
 )
-def test_api_parameter_receives_the_node_unless_it_is_annotated_with_a_data_type(annotation: Any) -> None:
+def test_parameter_named_api_is_reserved_for_the_node_object(annotation: Any) -> None:
     def call(api: Any, path: str) -> None: ...
 
     call.__annotations__["api"] = annotation
@@ -220,12 +220,12 @@ def by_position(to: str, /) -> None: ...
         (5, "cannot inspect the function's parameters"),
     ],
 )
-def test_function_with_parameters_that_would_never_be_passed_is_rejected(function: Any, message: str) -> None:
+def test_function_with_an_unsupported_signature_is_rejected(function: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Signature(function)
 
 
-def test_optional_parameters_may_follow_the_params_parameter() -> None:
+def test_function_that_takes_a_dict_of_arguments_may_also_have_optional_parameters() -> None:
     def lenient(params: dict[str, Any], more: int = 3, *rest: int) -> int:
         return more
 

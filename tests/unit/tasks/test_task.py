@@ -99,7 +99,7 @@ def test_description_defaults_to_first_docstring_line() -> None:
     assert Clean().description == "Delete what is old."
 
 
-def test_subclass_is_a_task_with_its_options() -> None:
+def test_attributes_of_a_task_subclass_become_task_options() -> None:
     clean = Clean()
     assert clean.spec == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
     assert clean.name == "clean"
@@ -133,7 +133,7 @@ def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]
     assert defined_task.description == "I say hi"
 
 
-def test_object_definition_may_have_other_attributes() -> None:
+def test_object_that_defines_a_task_may_have_extra_attributes() -> None:
     class SayHi:
         name = "sayHi"
         description = "I say hi"
@@ -151,7 +151,7 @@ def test_object_definition_may_have_other_attributes() -> None:
     assert asyncio.run(defined_task.call({}, None)) == "hello"
 
 
-def test_tasks_and_task_classes_are_accepted_as_task_definitions() -> None:
+def test_task_can_be_given_as_an_instance_or_as_a_class() -> None:
     assert task_from(add) is add
     assert isinstance(task_from(Clean), Clean)
 
@@ -183,7 +183,7 @@ def test_unknown_option_error_suggests_the_closest_name() -> None:
         task_from(SimpleNamespace(**DICT_FORM, frequncy=5))
 
 
-def test_error_for_a_frequency_in_seconds_names_the_task_and_option() -> None:
+def test_error_for_a_too_short_interval_names_the_task_and_the_option() -> None:
     with pytest.raises(TaskInvalid, match=r"task tick: frequency=5: .*milliseconds"):
 
         @task(frequency=5)
@@ -247,7 +247,7 @@ def test_generator_function_is_rejected() -> None:
             yield 1
 
 
-def test_callback_parameter_is_rejected() -> None:
+def test_task_function_that_expects_a_callback_is_rejected() -> None:
     def run(api: object, params: dict[str, Any], next: Any) -> None: ...
 
     with pytest.raises(TaskInvalid, match=r"task sayHi: run: .*instead of using a callback"):
@@ -289,7 +289,9 @@ def test_executor_is_chosen_by_the_option_and_by_whether_the_function_is_async(
         (lambda: None, "process", "top level of a module"),
     ],
 )
-def test_unsuitable_executor_is_rejected(function: Callable[..., Any], executor: Any, message: str) -> None:
+def test_executor_that_cannot_run_the_task_function_is_rejected(
+    function: Callable[..., Any], executor: Any, message: str
+) -> None:
     with pytest.raises(TaskInvalid, match=f"task it: executor='{executor}': .*{message}"):
         task(name="it", executor=executor)(function)
 
@@ -354,7 +356,7 @@ def test_child_process_finds_the_task_by_import_path(defined_task: Task, params:
     assert find_function(source)(params) == result
 
 
-def test_task_defined_as_a_dict_with_params_cannot_run_in_a_process() -> None:
+def test_task_defined_by_a_dict_cannot_run_in_a_child_process() -> None:
     defined_task = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate the function with"):
         defined_task.handler(None)
@@ -371,7 +373,7 @@ def test_handler_has_the_execution_mode_timeout_and_retries_of_its_task() -> Non
     assert asyncio.run(handler.call({"to": "ann"})) == "ann: hi"
 
 
-def test_handler_passes_the_node_as_the_api_argument(hub: FakeHub) -> None:
+def test_task_function_receives_the_node_in_the_parameter_named_api(hub: FakeHub) -> None:
     assert task_from(DICT_FORM).handler(hub).call({"a": 1}) == "hi {'a': 1}"
     assert hub.logged == [("hi", "green")]
 
@@ -397,7 +399,7 @@ def test_inline_run_copies_its_arguments() -> None:
     assert given == [1, (2, {3})]
 
 
-def test_inline_run_of_a_class_copies_its_arguments() -> None:
+def test_calling_a_task_class_directly_does_not_modify_the_arguments_of_the_caller() -> None:
     class Change(Task):
         name = "change"
 
@@ -450,7 +452,7 @@ def test_running_a_task_inline_passes_the_node_as_the_api_argument(hub: FakeHub)
     assert (len(hub.logged), len(other.logged)) == (2, 2)
 
 
-def test_run_method_of_a_task_class_accepts_an_explicit_or_implicit_node(hub: FakeHub) -> None:
+def test_node_argument_is_optional_when_calling_the_run_method_of_a_task(hub: FakeHub) -> None:
     class Hi(Task):
         name = "hi"
 

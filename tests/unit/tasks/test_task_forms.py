@@ -139,7 +139,7 @@ async def resolve(subject: Any) -> Any:
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.parametrize("decorator", DECORATORS, ids=lambda item: item.__name__)
 @pytest.mark.parametrize("form", [item for item in FORMS if "generator" not in item])
-def test_each_task_form_behaves_like_a_direct_call_or_is_rejected(
+def test_task_returns_the_same_result_as_a_direct_call_on_every_supported_executor(
     form: str, decorator: Function, executor: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     function = decorator(FORMS[form][0])

@@ -47,7 +47,7 @@ def test_percentile_uses_nearest_rank(values: Sequence[float], share: float, exp
 
 
 @pytest.mark.parametrize("share", [0.01, 0.25, 0.5, 0.9, 0.99, 1.0])
-def test_percentile_is_the_smallest_value_that_bounds_the_given_share_of_samples(share: float) -> None:
+def test_percentile_is_the_smallest_value_that_covers_the_requested_fraction_of_samples(share: float) -> None:
     values = [(17 * number) % 101 for number in range(101)]
     found = percentile(values, share)
     assert sum(value <= found for value in values) >= share * len(values)
@@ -59,7 +59,7 @@ def test_summary_accepts_unsorted_values() -> None:
     assert Summary.of([2.5]) == Summary(2.5, 2.5, 2.5, 2.5)
 
 
-def test_ratio_is_computed_within_each_round() -> None:
+def test_ratio_to_the_baseline_is_computed_separately_for_each_benchmark_round() -> None:
     """A machine that is four times slower in round two affects both sides, but not the ratio."""
     measure = Measure("name", "other", "us/job", subject=[10, 40, 30], baseline=[1, 4, 2])
     assert ratios(measure.subject, measure.baseline) == [10, 10, 15]
@@ -92,7 +92,7 @@ def record_rounds(plan: Plan, warm_up: bool = True) -> tuple[list[str], list[Mea
     return calls, columns
 
 
-def test_rounds_alternate_their_order_and_the_warm_up_round_is_discarded() -> None:
+def test_baseline_runs_first_in_every_second_benchmark_round() -> None:
     calls, (first, second) = record_rounds(Plan(jobs=1, repeats=3, seconds=60))
     assert calls == ["baseline", "subject"] * 2 + ["subject", "baseline"] + ["baseline", "subject"]
     assert first.subject == [4, 5, 8]
@@ -127,14 +127,16 @@ async def fails() -> None:
 
 
 @pytest.mark.parametrize("counted", [9, 11])
-def test_count_mismatch_fails_the_run(counted: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_benchmark_fails_if_a_count_differs_from_the_expected_value(
+    counted: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(nothing(), report_of(right=(10, 10), runs=(10, counted)), as_json=True) == 1
     output = capsys.readouterr()
     assert output.err == f"wrong count: runs: {counted} instead of 10\n"
     assert json.loads(output.out)["wrong"] == [f"runs: {counted} instead of 10"]
 
 
-def test_counts_accumulate_across_rounds() -> None:
+def test_benchmark_report_adds_up_counts_with_the_same_name() -> None:
     report = report_of()
     report.count("runs", 10, 9)
     report.count("runs", 10, 10)
@@ -184,7 +186,7 @@ def test_numbers_show_three_significant_digits(value: float, expected: str) -> N
         (["--repeats", "1", "--seconds", "0.5"], Plan(100, 1, 0.5)),
     ],
 )
-def test_options_override_plan_defaults(argv: list[str], expected: Plan) -> None:
+def test_command_line_options_override_the_default_benchmark_settings(argv: list[str], expected: Plan) -> None:
     assert plan_from_args(make_parser("what", Plan(100, 9, 15), Plan(10, 3, 2)).parse_args(argv)) == expected
 
 

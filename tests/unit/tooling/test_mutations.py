@@ -13,7 +13,7 @@ GUARANTEES = {f"P{number}" for number in range(1, 8)}
 
 
 @pytest.mark.parametrize("name", LINES)
-def test_every_mutation_still_applies(name: str) -> None:
+def test_every_mutation_can_be_applied_to_the_current_source_code(name: str) -> None:
     file, text = mutated_source(LINES[name])
     assert text != file.read_text(encoding="utf-8")
     compile(text, str(file), "exec")
@@ -38,7 +38,7 @@ def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
-def test_simulator_detects_both_a_changed_line_and_a_replaced_method(
+def test_simulator_detects_bugs_injected_by_changing_a_line_or_replacing_a_method(
     jobs: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     names = ["a broadcast omits a member", "jobs start early"]
@@ -84,7 +84,7 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
     assert reason.strip().startswith("broke the simulator: ")
 
 
-def test_seed_that_fails_without_the_mutation_is_skipped(
+def test_random_seed_is_skipped_if_the_simulation_also_fails_on_unmodified_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def find_seed(name: str, scenario: str, first: int, last: int) -> TrialOutput:

@@ -24,7 +24,7 @@ def test_each_trial_is_printed_as_a_command_that_reproduces_it() -> None:
     assert str(steady(7, 2)).endswith("-m tests.chaos.steady --minutes 6 --seed 7")
 
 
-def test_trial_gets_its_environment_and_returns_status_and_output() -> None:
+def test_running_a_test_command_returns_its_success_flag_and_output() -> None:
     assert run(python_trial("import os; print(os.environ['WHAT'])")) == (True, "a b\n")
     assert run(python_trial("print('oh'); raise SystemExit(3)")) == (False, "oh\n")
 
@@ -39,7 +39,7 @@ def test_hanging_trial_is_stopped_after_its_timeout(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("revision", "expected"), [("1a2b3c-dirty", "to repeat it, at 1a2b3c-dirty: "), ("", "to repeat it: ")]
 )
-def test_first_failure_stops_the_soak_and_prints_its_command(
+def test_soak_test_stops_at_the_first_failure_and_prints_how_to_reproduce_it(
     revision: str, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(soak, "commit", lambda: revision)
@@ -57,7 +57,7 @@ def test_first_failure_stops_the_soak_and_prints_its_command(
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
-def test_commit_is_described_only_in_a_git_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_git_revision_is_empty_outside_a_git_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "ROOT", tmp_path)
     assert soak.commit() == ""
     author = ["-c", "user.name=a", "-c", "user.email=a@b"]

@@ -92,7 +92,7 @@ async def read(events: Events, count: int) -> list[Event]:
 
 
 @pytest.mark.parametrize("kind", EVENT_TYPES, ids=lambda kind: kind.__name__)
-def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> None:
+def test_every_type_of_engine_event_produces_a_log_line(kind: type[Any]) -> None:
     entry = format_event(engine_event(kind))
     assert entry is not None
     assert entry[1].startswith(("· ", "! "))
@@ -174,7 +174,7 @@ def test_leader_and_failover_events_produce_the_expected_log_lines(source: Any, 
 
 
 @pytest.mark.parametrize("status", Status)
-def test_every_job_status_is_an_event_kind(status: Status) -> None:
+def test_every_final_job_status_has_a_matching_event_type(status: Status) -> None:
     public_event = to_public_event(engine_event(engine_events.JobFinished, status=status))
     assert isinstance(public_event, JobEvent)
     assert public_event.kind in get_args(module.JobEventKind)
@@ -194,7 +194,7 @@ def test_stream_yields_events_in_order_until_it_ends() -> None:
     asyncio.run(main())
 
 
-def test_waiting_reader_is_woken() -> None:
+def test_waiting_reader_wakes_up_when_an_event_arrives() -> None:
     async def main() -> None:
         events = Events()
         waiting = asyncio.ensure_future(read(events, 2))

@@ -81,7 +81,7 @@ def test_waiting_job_has_no_run_details() -> None:
         (JobState.BROADCAST, None),
     ],
 )
-def test_each_job_state_maps_to_its_queue(state: JobState, queue: str | None) -> None:
+def test_job_view_derives_the_queue_name_from_the_job_state(state: JobState, queue: str | None) -> None:
     assert JobView.of(info(state=state)).queue == queue
 
 
@@ -93,7 +93,7 @@ def test_timestamps_are_exact_to_the_millisecond() -> None:
     assert view.started_at == view.run_at
 
 
-def test_node_is_shown_by_name_or_id_prefix() -> None:
+def test_job_view_shows_the_node_id_if_the_node_name_is_unknown() -> None:
     assert JobView.of(info(node=INCARNATION), {INCARNATION: "web-1"}).node == "web-1"
     assert JobView.of(info(node=INCARNATION)).node == "00010203"
 
@@ -109,7 +109,7 @@ def test_failed_job_has_status_error_and_traceback() -> None:
     assert (view.status, view.error, view.traceback) == ("failed", "ValueError: no", "Trace")
 
 
-def test_outcome_without_failure_has_no_error() -> None:
+def test_skipped_job_has_no_error_or_traceback() -> None:
     view = JobView.of(info(outcome=Outcome(Status.SKIPPED)))
     assert (view.status, view.error, view.traceback) == ("skipped", None, None)
 
@@ -188,7 +188,7 @@ def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) 
     assert (data["frequency_ms"], data["cron"], data["tz"], data["next_at"]) == (0, "0 17 * * *", zone, next_at)
 
 
-def test_under_replicated_total_excludes_dead_members() -> None:
+def test_count_of_under_replicated_jobs_ignores_dead_members() -> None:
     members = [
         MemberStatus(MEMBER, True, 8, 2, [], degraded=2),
         MemberStatus(MEMBER, False, 8, 2, [], MemberState.SUSPECT, degraded=1),
@@ -201,7 +201,7 @@ def test_under_replicated_total_excludes_dead_members() -> None:
     assert view.to_dict()["degraded"] == 3
 
 
-def test_stats_view_copies_the_counters() -> None:
+def test_statistics_view_does_not_change_when_the_original_counters_change() -> None:
     stats = Stats({"started": 1}, {"sayHello": {"started": 1}})
     view = StatsView.of(stats)
     stats.totals["started"] = 2

@@ -39,7 +39,7 @@ def test_every_occurrence_of_a_sensitive_value_is_redacted(value: object, text: 
     assert Redactor({"token": value, "other": "user here"}, ["token", "missing"]).redact(text) == expected
 
 
-def test_longest_overlapping_value_is_redacted_completely() -> None:
+def test_secret_that_contains_another_secret_is_redacted_completely() -> None:
     assert Redactor({"a": "secret", "b": "secret-and-more"}, ["a", "b"]).redact("secret-and-more") == HIDDEN
 
 
@@ -81,7 +81,7 @@ def test_invalid_sensitive_option_is_rejected(invalid: Any) -> None:
         def send(**values: str) -> None: ...
 
 
-def test_every_kind_of_task_definition_exposes_its_sensitive_argument_names() -> None:
+def test_function_class_and_dict_tasks_can_mark_arguments_as_sensitive() -> None:
     class Send(zhero.Task):
         name = "send"
         sensitive = ("token",)

@@ -46,7 +46,7 @@ def hub() -> FakeHub:
         (Refusal.NOT_PRIMARY, NotReached),
     ],
 )
-def test_refusal_maps_to_its_exception_and_keeps_the_detail(
+def test_rejected_request_raises_the_exception_that_matches_the_reason(
     reason: Refusal, error_class: type[ZheroError], hub: FakeHub
 ) -> None:
     error = error_from_refusal(Refused(reason, "the {detail}"))
@@ -57,7 +57,7 @@ def test_refusal_maps_to_its_exception_and_keeps_the_detail(
         asyncio.run(enqueue_all(hub, "tick", [{}]))
 
 
-def test_every_refusal_has_an_exception() -> None:
+def test_every_reason_for_rejecting_a_request_has_an_exception_class() -> None:
     for reason in Refusal:
         assert isinstance(error_from_refusal(Refused(reason, "x")), ZheroError)
 
@@ -80,7 +80,7 @@ def test_notaccepted_error_for_a_batch_contains_all_job_ids(hub: FakeHub) -> Non
     assert caught.value.job_id == caught.value.job_ids[0]
 
 
-def test_notaccepted_error_for_a_periodic_task_has_the_id_from_the_leader(hub: FakeHub) -> None:
+def test_enqueue_error_contains_the_job_id_that_the_cluster_returned(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, format_job_id(JobId(99)))
     with pytest.raises(NotAccepted) as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))

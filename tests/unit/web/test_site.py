@@ -139,7 +139,7 @@ def post_action(application: Any, action: str, **payload: Any) -> Reply:
         ("127.0.0.1", {"host": "localhost"}, "1.0", 403),
     ],
 )
-def test_local_access_policy_admits_only_a_browser_on_this_machine(
+def test_local_only_dashboard_rejects_requests_from_other_machines(
     hub: EngineHub, client: str | None, headers: dict[str, str], version: str, status: int
 ) -> None:
     for path in ("/api/overview", "/"):
@@ -158,7 +158,7 @@ def test_local_request_without_the_token_is_refused(hub: EngineHub, header: str)
     assert not hub.calls
 
 
-def test_login_cookie_works_on_another_worker(hub: EngineHub) -> None:
+def test_login_cookie_is_accepted_by_another_instance_of_the_dashboard(hub: EngineHub) -> None:
     cookie = send_request(app(hub), "/login", "POST").headers["set-cookie"]
     assert "HttpOnly" in cookie
     assert send_request(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
@@ -173,12 +173,12 @@ def test_metrics_are_public_unless_a_metrics_token_is_configured(hub: EngineHub)
 
 
 @pytest.mark.parametrize("options", [{"token": "short"}, {"metrics_token": ""}, {"token": TOKEN, "allow": local}])
-def test_unusable_token_is_refused(options: dict[str, Any]) -> None:
+def test_invalid_access_token_configuration_raises_an_error(options: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
         app(**options)
 
 
-def test_backlog_metric_counts_paused_and_ready_jobs_separately(hub: EngineHub) -> None:
+def test_backlog_metric_does_not_count_jobs_of_a_paused_task_as_ready(hub: EngineHub) -> None:
     hub.node.enqueue("mail", 5)  # two of them are assigned
     assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in send_request(app(hub), "/metrics").body
     post_action(app(hub), "pause", task="mail")
@@ -351,7 +351,7 @@ def test_long_strings_lists_and_dicts_are_truncated() -> None:
     assert truncate({str(n): n for n in range(ITEMS_MAX_COUNT + 3)}, 4)["…"] == "(3 more)"
 
 
-def test_each_screen_endpoint_returns_its_data(hub: EngineHub) -> None:
+def test_api_returns_the_data_for_each_dashboard_page(hub: EngineHub) -> None:
     dashboard = app(hub)
     hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
     assert send_request(dashboard, "/api/overview").json["queues"] == {
@@ -396,7 +396,7 @@ def test_bulk_action_respects_the_filter(hub: EngineHub) -> None:
     assert hub.node.status().dead == 1
 
 
-def test_dashboard_can_pause_enqueue_and_cancel_jobs_and_stop_schedules(hub: EngineHub) -> None:
+def test_dashboard_actions_control_jobs_tasks_and_schedules(hub: EngineHub) -> None:
     dashboard = app(hub)
     hub.node.enqueue("mail", 2)  # Fill both worker slots.
     assert post_action(dashboard, "pause", task="mail", minutes=5).json == {"done": []}

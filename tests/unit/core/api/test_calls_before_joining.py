@@ -29,7 +29,7 @@ def test_number_of_calls_queued_before_the_node_joins_is_limited(limits: Limits)
 
 
 @pytest.mark.parametrize("call", [StopTask("t" * 1_000_000), Enqueue("t" * 1_000_000, [(JobId(1), NO_PARAMS)])])
-def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
+def test_node_that_has_not_joined_yet_rejects_a_very_long_task_name(call: Call) -> None:
     a = Cluster().start("a", "absent")
     a.ask(call)
     assert isinstance(a.answer, Refused)
@@ -37,7 +37,7 @@ def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
     assert len(a.answer.detail) < 1_000
 
 
-def test_calls_queued_during_startup_stop_counting_against_the_job_limit_after_startup() -> None:
+def test_jobs_enqueued_during_startup_stop_counting_toward_the_job_limit_once_finished() -> None:
     cluster = Cluster(Limits(jobs_max=10, solo_after_ms=1_000))
     a = cluster.start("a", "absent")
     a.define(T)

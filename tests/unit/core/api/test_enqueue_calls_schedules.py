@@ -40,7 +40,7 @@ def test_new_schedule_replaces_the_schedule_that_has_the_same_name() -> None:
     assert first not in node.started_jobs
 
 
-def test_running_job_of_a_schedule_can_enqueue_the_next_job_of_that_schedule() -> None:
+def test_scheduled_job_can_enqueue_its_next_run_while_it_is_running() -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)
@@ -54,7 +54,7 @@ def test_running_job_of_a_schedule_can_enqueue_the_next_job_of_that_schedule() -
 
 
 @pytest.mark.parametrize("change", ["changed", "removed"])
-def test_next_job_of_a_schedule_is_refused_if_the_schedule_has_changed(change: str) -> None:
+def test_scheduled_job_cannot_enqueue_its_next_run_after_the_schedule_has_changed(change: str) -> None:
     node = Node(SPEC, capacity=4)
     first = enqueue_schedule(node, "a")
     assert isinstance(first, int)

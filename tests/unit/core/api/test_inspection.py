@@ -104,7 +104,7 @@ def test_listing_shows_the_child_jobs_of_a_broadcast_but_not_the_parent_job() ->
     assert [info.job for info in node.jobs()] == [child_job_id(job, ME.incarnation.node)]
 
 
-def test_job_state_and_queue_are_shown_at_each_stage() -> None:
+def test_inspection_shows_the_current_state_and_queue_of_a_job_as_it_progresses() -> None:
     node = Node(MAIL)
     (job,) = node.enqueue("mail", delay_ms=100)
 
@@ -161,7 +161,7 @@ def page_sizes(node: Node, dead: bool = False) -> list[list[int]]:
     return pages
 
 
-def test_long_listing_reaches_a_client_in_bounded_pages() -> None:
+def test_long_job_list_is_split_into_pages_of_limited_size() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=10_000))
     for size in (3000, 3000, 3000, 9000, 20_000, 10, 10):
         node.enqueue("mail", params=bytes(size))
@@ -196,7 +196,7 @@ def test_each_job_is_listed_once_even_if_the_request_is_resent() -> None:
     assert listed_jobs == jobs
 
 
-def test_empty_listing_is_one_page() -> None:
+def test_listing_jobs_returns_one_empty_page_when_there_are_no_jobs() -> None:
     assert page_sizes(Node(MAIL)) == [[]]
 
 
@@ -247,7 +247,7 @@ def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> No
 
 
 @pytest.mark.parametrize("limit", [0, 3])
-def test_long_listing_is_built_over_several_ticks(limit: int) -> None:
+def test_long_job_list_is_built_incrementally_over_several_engine_steps(limit: int) -> None:
     node = Node(MAIL)
     jobs = node.enqueue("mail", SCAN_COUNT + 1) + node.enqueue("mail", SCAN_COUNT)
     assert node.ask(ListJobs(limit=limit)) is None
@@ -281,7 +281,7 @@ def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     assert node.ask(FindJob(NO_JOB, "order-18")) == Refused(Refusal.UNKNOWN_JOB, "order-18")
 
 
-def test_headers_of_jobs_with_custom_ids_are_freed_when_the_jobs_finish() -> None:
+def test_finishing_a_job_with_a_custom_id_frees_the_job_metadata() -> None:
     node = Node(MAIL, capacity=5)
     for number in range(10):
         job = keyed_id("mail", str(number))
@@ -318,7 +318,7 @@ def test_caller_that_stopped_waiting_gets_no_result() -> None:
     assert list(node.answers) == [first + 1]
 
 
-def test_outcome_of_a_dead_letter_is_kept_after_the_result_ttl() -> None:
+def test_error_of_a_dead_letter_stays_available_after_ordinary_results_expire() -> None:
     node = Node(replace(MAIL, result_ttl_ms=100), capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, Disposition.DEAD)
@@ -378,7 +378,9 @@ def test_number_of_waiting_callers_is_limited() -> None:
         (Disposition.DEAD, False),
     ],
 )
-def test_reply_to_a_cancel_call_depends_on_how_the_job_finished(disposition: Disposition, cancelled: bool) -> None:
+def test_cancel_call_returns_false_if_the_running_job_succeeds_or_fails_permanently(
+    disposition: Disposition, cancelled: bool
+) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     assert node.ask(CancelJob(job)) is None
@@ -458,7 +460,7 @@ def test_listing_can_filter_by_queue(limit: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 10])
-def test_text_search_covers_arguments_and_errors_but_not_secrets(limit: int) -> None:
+def test_text_search_matches_arguments_and_errors_but_ignores_sensitive_arguments(limit: int) -> None:
     def found(text: str, *, dead: bool = False) -> list[JobId]:
         listed = node.ask(ListJobs(dead=dead, text=text, limit=limit))
         assert listed.total == len(listed.jobs)
@@ -503,7 +505,7 @@ def test_status_shows_no_due_time_for_a_running_or_stopped_schedule() -> None:
     assert (schedule.due_in_ms, schedule.stopped) == (None, True)
 
 
-def test_undefined_task_that_has_ready_jobs_is_reported_as_missing() -> None:
+def test_task_is_reported_as_missing_if_it_has_ready_jobs_but_no_definition() -> None:
     node = Node(MAIL, SMS)
     ready, cancelled = node.enqueue("mail", 2)
     (delayed,) = node.enqueue("sms", delay_ms=100)

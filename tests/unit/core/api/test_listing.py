@@ -21,7 +21,7 @@ def die(cluster: Cluster, peer: Peer) -> None:
 
 @pytest.mark.parametrize("remove", [leave, die])
 @pytest.mark.parametrize("delay_ms", [0, 60_000])
-def test_listing_has_each_job_once_while_its_primary_changes(
+def test_job_list_contains_no_duplicates_during_a_failover(
     remove: Callable[[Cluster, Peer], None], delay_ms: int
 ) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30_000)

@@ -50,7 +50,7 @@ def three_members(run_duration_ms: int | None = 20, limits: Limits | None = None
 
 
 @ON_EACH_MEMBER
-def test_delayed_job_from_any_node_goes_to_the_delayed_queue_owner(name: str) -> None:
+def test_delayed_job_enqueued_on_any_node_is_stored_on_the_leader(name: str) -> None:
     cluster, a, _, _ = three_members()
     peer = cluster.peers[name]
     (job,) = peer.put("t", delay_ms=1_000)
@@ -138,7 +138,7 @@ def test_enqueuing_a_delayed_job_times_out_if_the_leader_is_stalled() -> None:
     assert not cluster.runs_of([job])
 
 
-def test_enqueue_call_times_out_if_a_stalled_leader_may_have_the_job() -> None:
+def test_enqueue_call_fails_if_the_leader_stalls_before_confirming_the_job() -> None:
     cluster, a, b, c = three_members(run_duration_ms=60_000, limits=Limits(jobs_max=4, accept_timeout_ms=20_000))
     b.put("t", 4, delay_ms=0)
     (job,) = c.put("t", delay_ms=15_000)
@@ -149,7 +149,7 @@ def test_enqueue_call_times_out_if_a_stalled_leader_may_have_the_job() -> None:
     assert c.answer == Refused(Refusal.NOT_ACCEPTED, f"{job:032x}")
 
 
-def test_delayed_batch_too_large_to_forward_is_refused() -> None:
+def test_delayed_jobs_are_refused_if_the_batch_exceeds_the_message_size_limit() -> None:
     cluster, a, b, _ = three_members()
     jobs = [(cluster.new_id(), bytes(100_000)) for _ in range(20)]
     answer = b.ask_and_wait(Enqueue("t", jobs, delay_ms=50))
@@ -291,7 +291,7 @@ def test_stalled_member_does_not_delay_results_that_other_members_have() -> None
 
 
 @pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # Until the run has finished, and longer.
-def test_moved_job_is_found_although_a_member_is_stalled(blocked_ms: int) -> None:
+def test_caller_gets_the_result_after_the_primary_leaves_while_another_member_is_stalled(blocked_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=14_000)
     a, b, c, _ = cluster.peers.values()
     a.define()
@@ -311,7 +311,7 @@ def test_moved_job_is_found_although_a_member_is_stalled(blocked_ms: int) -> Non
     assert isinstance(answer, JobResult)
 
 
-def test_stalled_leader_answers_a_result_request_once_it_is_confirmed_as_leader() -> None:
+def test_leader_answers_a_result_request_after_it_recovers_from_a_stall() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=10)
     a, b = cluster.peers.values()
     (job,) = a.put("t", delay_ms=30_000)
@@ -344,7 +344,7 @@ def test_result_request_is_not_resent_when_an_unrelated_member_dies() -> None:
     assert c.outcomes(jobs) == {"succeeded": 3}
 
 
-def test_abandoned_request_is_withdrawn_from_the_primary() -> None:
+def test_primary_is_notified_when_a_caller_stops_waiting_for_a_result() -> None:
     cluster, a, b, _ = three_members(run_duration_ms=1_000)
     (job,) = b.put("t")
     cluster.run(20)
@@ -382,7 +382,7 @@ def test_repeated_query_does_not_reuse_the_replies_to_the_earlier_query() -> Non
     assert ([item.job for item in answer.jobs], answer.unreachable) == ([job], ["b"])
 
 
-def test_job_of_a_new_member_is_not_reported_unknown() -> None:
+def test_caller_gets_the_result_of_a_job_enqueued_on_a_newly_joined_member() -> None:
     cluster, _, _, _ = three_members()
     caller, late = cluster.start("d", "a"), cluster.start("e", "b")
     late.define(T)

@@ -36,7 +36,7 @@ def redefine(peer: Peer, tick: TaskSpec) -> None:
     peer.define(T, ONCE, ALL, tick)
 
 
-def test_leaders_task_definition_wins_if_the_versions_are_equal() -> None:
+def test_task_definition_of_the_leader_is_used_when_versions_are_equal() -> None:
     cluster = form_cluster("a", "b", "c", specs=(SLOW,))
     a, b, c = cluster.peers.values()
     assert a.is_owner
@@ -111,7 +111,9 @@ def test_task_table_hash_is_unchanged_since_the_first_release() -> None:
     assert member_list.hash_task_table({spec.name: spec for spec in table}) == 6905661383838786143
 
 
-def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_does_not_repeatedly_request_task_definitions_from_a_newer_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = form_cluster("a", "b", "c")
     with monkeypatch.context() as later_version:
         # A newer version hashes options that this one does not decode.

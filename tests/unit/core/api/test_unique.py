@@ -54,7 +54,7 @@ ALL, CUSTOMER = UniqueRule(defaults=params(day="today", customer=1)), UniqueRule
         (CUSTOMER, params(customer=7, day="today"), params(day="tomorrow", customer=7)),
     ],
 )
-def test_equivalent_arguments_have_the_same_key(rule: UniqueRule, one: bytes, other: bytes) -> None:
+def test_equivalent_arguments_have_the_same_deduplication_key(rule: UniqueRule, one: bytes, other: bytes) -> None:
     assert unique_key("t", one, rule) == unique_key("t", other, rule)
 
 
@@ -68,11 +68,11 @@ def test_equivalent_arguments_have_the_same_key(rule: UniqueRule, one: bytes, ot
         (ALL, b"no table", b"another"),
     ],
 )
-def test_different_arguments_have_different_keys(rule: UniqueRule, one: bytes, other: bytes) -> None:
+def test_different_arguments_have_different_deduplication_keys(rule: UniqueRule, one: bytes, other: bytes) -> None:
     assert unique_key("t", one, rule) != unique_key("t", other, rule)
 
 
-def test_very_deep_arguments_are_compared_by_their_bytes() -> None:
+def test_deduplication_key_can_be_computed_for_deeply_nested_arguments() -> None:
     deep: list[object] = []
     for _ in range(1_000):
         deep = [deep]
@@ -80,7 +80,7 @@ def test_very_deep_arguments_are_compared_by_their_bytes() -> None:
     assert unique_key("t", params(deep=deep), ALL) != unique_key("t", params(deep=deep[0]), ALL)
 
 
-def test_key_depends_on_the_task_and_the_parameter_names() -> None:
+def test_deduplication_key_depends_on_the_task_name_and_the_parameter_names() -> None:
     seven = params(customer=7, day=7)
     assert unique_key("t", seven, CUSTOMER) != unique_key("u", seven, CUSTOMER)
     assert unique_key("t", seven, CUSTOMER) != unique_key("t", seven, UniqueRule(("day",)))
@@ -89,7 +89,7 @@ def test_key_depends_on_the_task_and_the_parameter_names() -> None:
 # --- keep and raise ---------------------------------------------------------------------------------------------------
 
 
-def test_duplicate_with_the_keep_policy_gets_the_existing_job_until_that_job_finishes() -> None:
+def test_keep_policy_returns_the_existing_unfinished_job_instead_of_creating_a_duplicate() -> None:
     node = Node(KEEP, capacity=10)
     first, existed = enqueue_one(node, "keep", customer=7, text="a")
     assert not existed
@@ -127,7 +127,7 @@ def test_job_being_cancelled_does_not_block_duplicates() -> None:
     assert enqueue_one(node, "keep", customer=7)[1] is False
 
 
-def test_raise_policy_refuses_a_duplicate_and_names_the_existing_job() -> None:
+def test_policy_named_raise_refuses_a_duplicate_and_reports_the_existing_job_id() -> None:
     node = Node(RAISE, capacity=10)
     first, _ = enqueue_one(node, "raise", customer=7)
     second = Enqueue("raise", [(node.new_id(), params(customer=7))])
@@ -136,7 +136,7 @@ def test_raise_policy_refuses_a_duplicate_and_names_the_existing_job() -> None:
     assert node.ask(second) == Accepted([second.jobs[0][0]])
 
 
-def test_batch_with_duplicates_is_merged_or_refused_as_a_whole() -> None:
+def test_duplicate_policy_also_applies_to_jobs_enqueued_in_a_batch() -> None:
     node = Node(KEEP, RAISE)
     for task in ("keep", "raise"):
         enqueue_one(node, task, customer=7)
@@ -207,7 +207,7 @@ def test_replace_policy_uses_the_newest_arguments_and_delay() -> None:
     assert params_of(node, first) == params(customer=7, text="b")
 
 
-def test_repeatedly_replaced_job_starts_after_the_maximum_wait() -> None:
+def test_debouncing_cannot_delay_a_job_beyond_the_maximum_wait_time() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, number=0)
     for number in range(1, 15):
@@ -219,7 +219,7 @@ def test_repeatedly_replaced_job_starts_after_the_maximum_wait() -> None:
     assert enqueue_one(node, "replace", 5_000, customer=7, number=15)[1] is False
 
 
-def test_replace_policy_moves_a_job_between_the_ready_and_delayed_states() -> None:
+def test_replace_policy_can_add_or_remove_the_delay_of_a_waiting_job() -> None:
     node = Node(REPLACE, capacity=1)
     busy, _ = enqueue_one(node, "replace", customer=1)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, text="a")
@@ -250,7 +250,7 @@ def test_replace_policy_keeps_the_retry_delay() -> None:
     assert (params_of(node, first), node.runs[first].attempt) == (params(customer=7, text="b"), 2)
 
 
-def test_last_duplicate_in_a_batch_wins() -> None:
+def test_replace_policy_uses_the_arguments_of_the_last_duplicate_in_a_batch() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = enqueue_one(node, "replace", 5_000, customer=7, number=0)
     three = [(node.new_id(), params(customer=customer, number=2)) for customer in (7, 8, 8)]
@@ -264,7 +264,7 @@ def test_last_duplicate_in_a_batch_wins() -> None:
 # --- again ------------------------------------------------------------------------------------------------------------
 
 
-def test_duplicates_with_the_again_policy_queue_one_more_job_with_the_newest_arguments() -> None:
+def test_duplicates_of_a_running_job_can_be_combined_into_one_later_job() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7, number=0)
     second, existed = enqueue_one(node, "again", customer=7, number=1)
@@ -304,7 +304,7 @@ def test_queued_duplicate_of_a_broadcast_waits_for_all_child_jobs() -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
-def test_delayed_duplicate_waits_for_both_its_delay_and_the_first_job(is_cancelled: bool) -> None:
+def test_duplicate_job_starts_only_when_its_delay_ends_and_the_original_job_finishes(is_cancelled: bool) -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7)
     second, _ = enqueue_one(node, "again", 1_000, customer=7)
@@ -316,7 +316,7 @@ def test_delayed_duplicate_waits_for_both_its_delay_and_the_first_job(is_cancell
     assert node.runs.keys() == ({first} if is_cancelled else {first, second})
 
 
-def test_paused_duplicate_starts_after_its_task_is_resumed() -> None:
+def test_queued_duplicate_job_does_not_start_while_its_task_is_paused() -> None:
     node = Node(AGAIN, capacity=10, matches=matches)
     first, _ = enqueue_one(node, "again", customer=7)
     second, _ = enqueue_one(node, "again", customer=7)
@@ -332,7 +332,7 @@ def test_paused_duplicate_starts_after_its_task_is_resumed() -> None:
 PER_DAY = (LimitSpec("day", 1, "day"),)
 
 
-def test_replaced_job_obeys_the_concurrency_limit_that_applies_to_its_new_arguments() -> None:
+def test_concurrency_limit_uses_the_new_arguments_when_job_arguments_are_replaced() -> None:
     node = Node(replace(REPLACE, limits=PER_DAY), capacity=10)
     busy = [enqueue_one(node, "replace", customer=day, day=day)[0] for day in (1, 2)]
     first, _ = enqueue_one(node, "replace", customer=7, day=1)
@@ -392,7 +392,7 @@ def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
 
 
 @pytest.mark.parametrize("task", ["keep", "per"])
-def test_deduplication_survives_the_death_of_the_delayed_queue_owner(task: str) -> None:
+def test_duplicates_are_still_detected_after_the_leader_dies(task: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -404,7 +404,7 @@ def test_deduplication_survives_the_death_of_the_delayed_queue_owner(task: str) 
     assert resulting_job(other, enqueue(other, task, customer=7)) == first
 
 
-def test_deduplication_survives_a_handoff() -> None:
+def test_duplicates_are_still_detected_after_the_leader_leaves_the_cluster() -> None:
     cluster = form_cluster("a", "b", "c", specs=(PER,))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -436,7 +436,7 @@ def last_params(cluster: Cluster, job: JobId) -> bytes:
     return cluster.runs_of([job])[-1].run.params
 
 
-def test_replaced_arguments_survive_a_failover() -> None:
+def test_updated_job_arguments_are_kept_after_the_leader_dies() -> None:
     cluster = form_cluster("a", "b", "c", specs=(REPLACE,))
     owner = owner_of(cluster)
     one, _ = (peer for peer in cluster.peers.values() if peer is not owner)

@@ -71,7 +71,7 @@ def run_scenario(rng: Random) -> tuple[Cluster, list[EnqueueCall], dict[str, int
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_newest_arguments_are_used_and_duplicates_never_overlap_despite_failovers(seed: int) -> None:
+def test_deduplication_policies_work_correctly_during_repeated_failovers(seed: int) -> None:
     cluster, calls, stopped_at_ms = run_scenario(Random(seed))
     runs = [
         (item, decode(item.run.params))

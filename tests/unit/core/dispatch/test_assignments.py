@@ -20,7 +20,7 @@ from zhero.core.schema.values import TaskSpec
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])
-def test_burst_of_jobs_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
+def test_workers_get_equal_shares_of_a_batch_of_short_or_long_jobs(works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     jobs = cluster.peers["a"].put("t", 300)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300, 60_000)
@@ -41,7 +41,7 @@ def test_job_that_runs_longer_than_every_timeout_is_not_repeated() -> None:
 
 @pytest.mark.parametrize("primary", ["a", "b", "c"])
 @pytest.mark.parametrize("works_ms", [3, 100])
-def test_load_is_proportional_to_slots(primary: str, works_ms: int) -> None:
+def test_workers_receive_jobs_in_proportion_to_their_number_of_slots(primary: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     for name, slots in (("a", 1), ("b", 2), ("c", 4)):
         peer = cluster.peers[name]
@@ -94,7 +94,7 @@ def test_job_returned_by_a_full_worker_does_not_use_an_attempt() -> None:
 
 
 @pytest.mark.parametrize("successor", ["b", "c"])
-def test_job_returned_during_a_handoff_does_not_use_an_attempt(successor: str) -> None:
+def test_job_rejected_by_a_worker_during_a_handoff_keeps_its_attempt_number(successor: str) -> None:
     cluster = form_cluster(*sorted("abc", key=lambda name: (name != "a", name != successor)))
     a, b, c = (cluster.peers[name] for name in "abc")
     a.do(partial(a.engine.set_capacity, 0))
@@ -112,7 +112,7 @@ def test_job_returned_during_a_handoff_does_not_use_an_attempt(successor: str) -
     assert (started.peer, started.run.attempt) == ("b", 1)
 
 
-def test_single_job_gets_a_slot_while_another_primary_floods_the_cluster() -> None:
+def test_large_backlog_on_one_node_does_not_starve_a_job_from_another_node() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
     b.do(partial(b.engine.set_capacity, 0))  # so that its job must run on another node
@@ -166,7 +166,7 @@ def test_new_member_takes_its_share_of_a_backlog() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_worker_with_blocked_loop_gets_no_jobs() -> None:
+def test_worker_gets_no_jobs_while_its_event_loop_is_blocked() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     b = cluster.peers["b"]
     b.blocked_since_ms = cluster.now_ms
@@ -214,7 +214,7 @@ def test_cancelling_a_job_stops_its_remote_run() -> None:
     assert counted.queues["processing"] == len(jobs) - 1
 
 
-def test_jobs_enqueued_in_one_loop_iteration_share_one_frame() -> None:
+def test_jobs_enqueued_together_are_sent_in_one_network_frame() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     a.do(partial(a.engine.set_capacity, 0))  # so that its jobs must run on another node
@@ -233,7 +233,7 @@ def test_jobs_enqueued_in_one_loop_iteration_share_one_frame() -> None:
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
-def test_worker_reserves_a_slot_for_a_job_while_the_assignment_is_being_replicated() -> None:
+def test_busy_worker_rarely_has_to_reject_at_most_once_jobs() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
@@ -249,7 +249,7 @@ def test_worker_reserves_a_slot_for_a_job_while_the_assignment_is_being_replicat
 
 @pytest.mark.parametrize("is_unconfirmed", [False, True])
 @pytest.mark.parametrize("worker", ["a", "b"])
-def test_primary_does_not_ask_a_worker_about_an_assignment_before_sending_it(
+def test_primary_does_not_ask_a_worker_about_jobs_that_were_not_yet_sent(
     monkeypatch: pytest.MonkeyPatch, worker: str, is_unconfirmed: bool
 ) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=5, slots=0, disks=True)

@@ -72,7 +72,7 @@ def test_run_number_of_a_cron_job_equals_its_scheduled_time() -> None:
         node.finished(run.job)
 
 
-def test_only_the_latest_missed_cron_occurrence_runs() -> None:
+def test_only_the_latest_of_several_missed_cron_runs_is_executed() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST + 1000 * MINUTE_MS + 20_000)
     (run,) = node.starts
@@ -93,7 +93,7 @@ def test_cron_run_is_skipped_if_its_delay_exceeds_the_max_late_option(late_ms: i
     assert next_run(node).number == FIRST + MINUTE_MS
 
 
-def test_cron_occurrences_are_skipped_while_the_previous_job_is_running() -> None:
+def test_cron_runs_are_skipped_while_the_previous_run_is_still_in_progress() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST)
     (run,) = node.starts
@@ -118,7 +118,7 @@ def test_retried_cron_job_keeps_its_run_number() -> None:
     assert (again.job, again.number, again.attempt) == (run.job, FIRST, 2)
 
 
-def test_busy_member_skips_a_cron_broadcast() -> None:
+def test_member_skips_a_cron_broadcast_while_still_running_the_previous_broadcast() -> None:
     node = node_with(replace(REPORT, scope="all"))
     advance_to(node, FIRST)
     (run,) = node.starts
@@ -155,7 +155,7 @@ def test_schedule_keeps_running_with_jitter_longer_than_period() -> None:
     assert len(numbers) >= 15
 
 
-def test_changed_expression_applies_only_to_future_times() -> None:
+def test_changing_a_cron_expression_does_not_start_runs_for_past_times() -> None:
     node = node_with(replace(REPORT, cron=f"{HOUR_MS} UTC"))
     advance_to(node, (START_MS // HOUR_MS + 1) * HOUR_MS)
     node.finished(node.starts[0].job)
@@ -167,7 +167,7 @@ def test_changed_expression_applies_only_to_future_times() -> None:
 
 
 @pytest.mark.parametrize("runs", [False, True])
-def test_task_can_switch_between_period_and_cron(runs: bool) -> None:
+def test_task_can_switch_between_a_fixed_interval_and_a_cron_schedule(runs: bool) -> None:
     node = node_with(TaskSpec("report", frequency_ms=1000))
     for spec, period_ms in ((REPORT, MINUTE_MS), (TaskSpec("report", frequency_ms=1000), 1000), (REPORT, MINUTE_MS)):
         run = next_run(node)
@@ -184,7 +184,7 @@ def test_task_can_switch_between_period_and_cron(runs: bool) -> None:
         node.finished(run.job)
 
 
-def test_cron_follows_the_wall_clock_not_the_engine_clock() -> None:
+def test_cron_schedule_follows_the_wall_clock() -> None:
     node = node_with(REPORT)
     node.set_wall_clock_offset(30_000)
     node.tick(FIRST - 30_000 - 1 - node.now_ms)
@@ -193,7 +193,7 @@ def test_cron_follows_the_wall_clock_not_the_engine_clock() -> None:
     assert [run.number for run in node.starts] == [FIRST]
 
 
-def test_small_clock_rollback_repeats_no_occurrence() -> None:
+def test_cron_run_is_not_repeated_when_the_clock_moves_back_ten_minutes() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST)
     node.finished(node.starts[0].job)
@@ -216,7 +216,7 @@ def test_schedule_resumes_after_a_clock_that_was_years_ahead_is_corrected() -> N
     assert [run.number for run in node.starts] == [FIRST]
 
 
-def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
+def test_cancelling_the_next_cron_run_notifies_callers_that_wait_for_the_result() -> None:
     node = node_with(REPORT)
     job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
@@ -229,7 +229,7 @@ def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_caller_that_awaits_a_skipped_occurrence_gets_the_cancelled_status() -> None:
+def test_skipped_cron_run_is_reported_as_cancelled_to_a_waiting_caller() -> None:
     node = node_with(REPORT)
     job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
@@ -238,7 +238,7 @@ def test_caller_that_awaits_a_skipped_occurrence_gets_the_cancelled_status() -> 
     assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
 
 
-def test_restarted_cron_schedule_continues_with_its_next_occurrence() -> None:
+def test_restarting_a_stopped_cron_schedule_does_not_execute_the_missed_runs() -> None:
     node = node_with(REPORT)
     assert node.ask(StopTask("report")) == ActionResult(True)
     advance_to(node, FIRST + 10 * MINUTE_MS)
@@ -289,7 +289,7 @@ def test_cron_expression_with_no_future_times_creates_no_more_jobs() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_missed_cron_run_happens_even_if_a_new_node_has_recreated_the_schedule() -> None:
+def test_cron_run_missed_during_an_outage_is_executed_when_the_old_leader_restarts() -> None:
     cluster = Cluster()
     cluster.now_ms, cluster.calendar = START_MS, fake_cron
     with_journal = cluster.start("a", has_disk=True)
@@ -342,7 +342,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     assert [item.run.number for item in cluster.started_runs] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
-def test_no_cron_occurrence_is_missed_when_leaders_die() -> None:
+def test_no_cron_run_is_missed_when_several_leaders_die_in_sequence() -> None:
     cluster = cron_cluster("a", "b", "c", "d")
     for minute in range(3):
         at_ms = FIRST + minute * MINUTE_MS + CLOCK_MARGIN_MS

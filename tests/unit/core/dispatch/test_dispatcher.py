@@ -39,7 +39,7 @@ def test_duplicate_report_of_a_finished_job_frees_no_slot() -> None:
     assert len(node.starts) == 1
 
 
-def test_raising_capacity_starts_jobs_but_lowering_it_stops_no_job() -> None:
+def test_number_of_running_jobs_adjusts_when_the_worker_capacity_changes() -> None:
     node = Node(MAIL, capacity=1)
     jobs = node.enqueue("mail", 5)
     node.capacity(3)

@@ -79,7 +79,7 @@ def test_broadcast_waits_until_a_member_has_the_task() -> None:
     assert node.started_jobs == [child_job_id(job, ME.incarnation.node)]
 
 
-def test_one_report_can_finish_several_broadcasts() -> None:
+def test_several_broadcasts_finish_when_their_child_jobs_are_reported_in_one_batch() -> None:
     node = Node(CLEAN, capacity=5)
     jobs = node.enqueue("clean", 3)
     node.report(*(node.make_report(child_job_id(job, ME.incarnation.node)) for job in jobs))
@@ -100,7 +100,7 @@ def test_member_skips_a_periodic_broadcast_while_it_still_runs_the_previous_broa
     assert len(node.runs) == 2
 
 
-def test_enqueued_broadcast_is_not_skipped_on_busy_member() -> None:
+def test_manually_enqueued_broadcast_waits_for_a_busy_member() -> None:
     node = Node(CLEAN, capacity=1)
     node.enqueue("clean", 3)
     assert node.queues() == {"local": 1, "global": 2}
@@ -153,7 +153,7 @@ def test_enqueued_and_scheduled_broadcasts_do_not_cause_each_other_to_be_skipped
     assert len(node.starts) == 1  # and a pending enqueued broadcast does not block an occurrence
 
 
-def test_second_broadcast_with_the_same_id_skips_members_still_running_the_first() -> None:
+def test_broadcast_with_a_reused_id_skips_members_that_still_run_the_earlier_broadcast() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
     child = child_job_id(job, ME.incarnation.node)
@@ -194,7 +194,7 @@ def cluster_with_blocked_member() -> tuple[Cluster, Peer, Peer]:
     return cluster, bob, cam
 
 
-def test_member_runs_its_child_job_once_its_task_list_is_known() -> None:
+def test_broadcast_also_runs_on_a_member_that_reports_its_task_definitions_late() -> None:
     cluster, bob, cam = cluster_with_blocked_member()
     (job,) = cam.put("all")
     cluster.run(1_000)
@@ -238,7 +238,7 @@ def test_waiting_child_job_is_skipped_when_its_member_removes_the_task() -> None
     assert bob.incarnation not in ann.engine.shards.own.shard.broadcasts[first].finished
 
 
-def test_child_job_awaiting_a_retry_is_lost_when_its_task_is_removed() -> None:
+def test_child_job_gets_status_lost_if_its_task_is_removed_before_a_retry() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)
@@ -250,7 +250,7 @@ def test_child_job_awaiting_a_retry_is_lost_when_its_task_is_removed() -> None:
     assert node.ask(AwaitResult(job)) == JobResult(job, Outcome(Status.FAILED), [ChildResult(ME, lost)])
 
 
-def test_retried_child_job_waits_until_its_task_is_defined_again() -> None:
+def test_manually_retried_child_job_waits_until_its_removed_task_is_defined_again() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     child = child_job_id(job, ME.incarnation.node)

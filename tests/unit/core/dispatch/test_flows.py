@@ -84,7 +84,7 @@ def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_leader() -> No
     assert isinstance(owner.ask_and_wait(enqueue_call(cluster, *large)[1]), Accepted)
 
 
-def test_step_that_maps_over_a_large_list_continues_after_a_failover() -> None:
+def test_workflow_that_processes_a_large_list_finishes_although_the_leader_dies() -> None:
     count = 3 * STEPS_PER_ITERATION + 1
 
     def work(run: Run) -> tuple[Disposition, Outcome]:
@@ -114,7 +114,7 @@ def test_step_that_maps_over_a_large_list_continues_after_a_failover() -> None:
     assert len(first) < 1.2 * count
 
 
-def test_workflow_continues_when_an_operator_retries_a_step_that_may_have_started() -> None:
+def test_workflow_continues_after_an_operator_retries_a_step_whose_outcome_is_unknown() -> None:
     cluster = form_cluster("a", "b", "c", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)
     flow, request = enqueue_call(cluster, step(1), step(2, 1, task="once"))
@@ -165,7 +165,7 @@ def test_encoded_results_are_inserted_into_arguments_unchanged() -> None:
 
 
 @pytest.mark.parametrize("collection", [[1, "two", None], (1, 2), [], {3}])
-def test_collection_is_split_into_elements(collection: Any) -> None:
+def test_encoded_collection_can_be_split_into_encoded_elements(collection: Any) -> None:
     elements = VALUES.split(encode(collection, "several"))
     assert elements is not None
     assert [decode(element) for element in elements] == list(collection)

@@ -19,7 +19,7 @@ def progress_of(peer: Peer, job: JobId) -> Progress | None:
     return found.jobs[0].progress
 
 
-def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
+def test_job_progress_is_visible_on_all_nodes_until_the_worker_dies() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=60_000)
     a, b = cluster.peers.values()
     a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))  # so that its jobs run elsewhere
@@ -45,7 +45,7 @@ def test_invalid_progress_is_ignored() -> None:
     assert progress_of(a, job) is None
 
 
-def test_progress_is_cleared_for_a_retry() -> None:
+def test_job_progress_is_cleared_when_a_retry_is_scheduled() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)

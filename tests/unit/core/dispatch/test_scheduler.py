@@ -112,14 +112,14 @@ def test_fixed_delay_is_measured_from_the_end_of_the_previous_run(run_ms: int) -
 @pytest.mark.parametrize(
     ("run_ms", "gaps"), [(0, [1001, 1000, 1000]), (700, [1001, 300, 300]), (1200, [1001, 800, 800])]
 )
-def test_fixed_rate_is_measured_between_due_times(run_ms: int, gaps: list[int]) -> None:
+def test_run_duration_does_not_shift_the_start_times_of_a_fixed_rate_schedule(run_ms: int, gaps: list[int]) -> None:
     node = Node(replace(TICK, fixed_rate=True), capacity=1)
     assert gaps_between_runs(node, 3, run_ms) == gaps
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
 @pytest.mark.parametrize("scope", ["any", "all"])
-def test_overdue_schedule_runs_once(fixed_rate: bool, scope: str) -> None:
+def test_schedule_that_missed_many_periods_starts_only_one_run(fixed_rate: bool, scope: str) -> None:
     spec = TaskSpec("tick", "all" if scope == "all" else "any", 1000, fixed_rate)
     node = Node(spec, capacity=1)
     node.tick(3_600_300)
@@ -144,7 +144,7 @@ def test_scheduled_runs_get_increasing_numbers_that_determine_their_job_ids() ->
     assert node.starts[0].number == (START_MS + 3 * 1001 + 60_000) // 1000 + 1
 
 
-def test_fixed_rate_broadcast_stays_on_period_boundaries() -> None:
+def test_late_run_does_not_shift_the_schedule_of_a_fixed_rate_broadcast() -> None:
     node = Node(TaskSpec("sweep", "all", 1000, fixed_rate=True), capacity=1)
     node.tick(3500)
     node.finished(node.starts[0].job)
@@ -179,7 +179,7 @@ def test_run_on_start_option_applies_only_when_the_schedule_is_created() -> None
 # --- stop, start, skip ------------------------------------------------------------------------------------------------
 
 
-def test_enqueueing_a_scheduled_periodic_task_is_refused() -> None:
+def test_periodic_task_cannot_be_enqueued_while_its_schedule_is_active() -> None:
     node = Node(TICK, capacity=1)
     call = Enqueue("tick", [(node.new_id(), NO_PARAMS)])
     assert node.ask(call) == Refused(Refusal.ALREADY_QUEUED, "tick")
@@ -202,7 +202,7 @@ def test_restarted_schedule_uses_the_current_definition() -> None:
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_schedule_restarted_while_its_job_runs_respects_the_requested_delay(fixed_rate: bool) -> None:
+def test_schedule_that_is_restarted_during_a_run_waits_for_the_requested_delay(fixed_rate: bool) -> None:
     node = Node(replace(TICK, fixed_rate=fixed_rate), capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -326,7 +326,7 @@ def test_schedule_is_inactive_while_its_periodic_task_is_not_defined(remaining_s
     assert len(node.starts) == 1
 
 
-def test_removing_a_task_does_not_affect_its_running_occurrence() -> None:
+def test_scheduled_run_can_finish_after_its_task_is_removed() -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -346,7 +346,7 @@ def test_stopped_schedule_stays_stopped_when_its_task_is_defined_again() -> None
     assert node.engine.deadline_ms() is None
 
 
-def test_leaving_node_runs_delayed_jobs_but_starts_no_scheduled_runs() -> None:
+def test_node_starts_delayed_jobs_but_no_periodic_jobs_during_graceful_shutdown() -> None:
     node = Node(TICK, MAIL, capacity=2)
     (running,) = node.enqueue("mail")
     (job,) = node.enqueue("mail", delay_ms=1500)
@@ -358,7 +358,7 @@ def test_leaving_node_runs_delayed_jobs_but_starts_no_scheduled_runs() -> None:
     assert list(node.answers.values()) == [LeaveResult(0)]
 
 
-def test_next_occurrence_is_listed_as_a_delayed_job() -> None:
+def test_next_scheduled_run_is_listed_as_a_delayed_job() -> None:
     node = Node(TaskSpec("sweep", "all", 1000, priority=3), capacity=1)
     (info,) = node.jobs()
     assert (info.state, info.task, info.scope, info.priority) == (JobState.DELAYED, "sweep", "all", 3)

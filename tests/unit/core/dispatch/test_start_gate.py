@@ -24,7 +24,7 @@ def executor_jobs(peer: Peer) -> list[JobId]:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_job_starts_after_one_network_message_and_one_journal_write(count: int) -> None:
+def test_worker_starts_a_job_as_soon_as_the_job_is_in_its_journal(count: int) -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t", count)
     cluster.run(WRITE_DURATION_MS)
@@ -36,7 +36,7 @@ def test_job_starts_after_one_network_message_and_one_journal_write(count: int) 
     assert a.answer == Accepted(jobs)
 
 
-def test_ack_is_sent_before_the_job_starts() -> None:
+def test_worker_acknowledges_replication_before_starting_the_job() -> None:
     """Otherwise a job that blocks the event loop would delay its own enqueue call."""
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
@@ -49,7 +49,7 @@ def test_ack_is_sent_before_the_job_starts() -> None:
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-def test_enqueue_and_result_calls_wait_for_the_journals_of_both_nodes(slow: str) -> None:
+def test_caller_gets_no_reply_until_primary_and_backup_have_written_their_journals(slow: str) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True)
     cluster.peers[slow].write_duration_ms = SLOW_MS
     (job,) = a.put("t")
@@ -97,7 +97,7 @@ def test_cancelling_one_job_does_not_start_other_jobs_before_they_are_journaled(
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_job_that_is_not_yet_journaled_starts_if_the_disk_is_full() -> None:
+def test_worker_starts_a_job_even_if_a_full_disk_prevents_the_journal_write() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
     jobs = a.put("t")
@@ -106,7 +106,7 @@ def test_job_that_is_not_yet_journaled_starts_if_the_disk_is_full() -> None:
     assert executor_jobs(b) == jobs
 
 
-def test_job_that_is_not_yet_journaled_starts_after_a_stuck_backup_is_replaced() -> None:
+def test_jobs_still_run_if_the_backup_cannot_finish_its_journal_write() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
     stuck.can_write = False
@@ -117,7 +117,7 @@ def test_job_that_is_not_yet_journaled_starts_after_a_stuck_backup_is_replaced()
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_job_that_is_not_yet_journaled_runs_exactly_once_if_the_primary_dies() -> None:
+def test_job_runs_once_if_the_primary_dies_while_the_worker_writes_its_journal() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t", 2)
@@ -127,7 +127,7 @@ def test_job_that_is_not_yet_journaled_runs_exactly_once_if_the_primary_dies() -
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_worker_that_was_declared_dead_does_not_start_jobs_it_was_still_journaling() -> None:
+def test_worker_does_not_start_a_job_if_declared_dead_during_the_journal_write() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
@@ -142,7 +142,7 @@ def test_worker_that_was_declared_dead_does_not_start_jobs_it_was_still_journali
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
 
 
-def test_worker_that_has_left_does_not_start_jobs_it_was_still_journaling() -> None:
+def test_worker_that_leaves_during_a_journal_write_does_not_start_the_job() -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t")

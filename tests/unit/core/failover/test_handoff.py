@@ -74,7 +74,7 @@ def partition(cluster: Cluster, *half: str) -> None:
 
 @pytest.mark.parametrize("name", ["a", "c"])  # the owner, and another member
 @pytest.mark.parametrize("works_ms", [5, 400])
-def test_leaving_node_hands_off_all_jobs_without_repeats(name: str, works_ms: int) -> None:
+def test_every_job_runs_exactly_once_when_its_primary_shuts_down_gracefully(name: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     peer = cluster.peers[name]
     jobs = peer.put("t", 150)
@@ -109,7 +109,7 @@ def test_leaving_node_finishes_its_running_jobs() -> None:
 
 
 @pytest.mark.parametrize(("others", "lost"), [("b", 0), ("", 6)])
-def test_node_that_leaves_immediately_reports_only_unreplicated_jobs_as_lost(others: str, lost: int) -> None:
+def test_immediate_shutdown_reports_only_jobs_without_a_replica_as_lost(others: str, lost: int) -> None:
     cluster = form_cluster("a", *others, run_duration_ms=60_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 4) + a.put("t", 2, delay_ms=60_000)
@@ -122,7 +122,7 @@ def test_node_that_leaves_immediately_reports_only_unreplicated_jobs_as_lost(oth
         assert cluster.peers[name].outcomes(jobs, 90_000) == {"succeeded": 6}
 
 
-def test_node_that_leaves_immediately_does_not_hand_off_a_replicated_shard() -> None:
+def test_immediate_shutdown_skips_the_handoff_of_a_shard_that_has_a_backup() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = b.put("t", 60)
@@ -283,7 +283,9 @@ def test_jobs_survive_if_the_primary_is_killed_while_its_backup_leaves(
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("name", ["a", "b", "c"])
 @pytest.mark.parametrize("count", [1, 60])
-def test_sole_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
+def test_last_backup_of_a_shard_waits_for_a_replacement_before_leaving_the_cluster(
+    name: str, disks: bool, count: int
+) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=3_000, disks=disks)
     primary = cluster.peers[name]
     (leaver,) = (
@@ -447,7 +449,7 @@ def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: s
     assert live_jobs(cluster) <= 1  # at most one scheduled run
 
 
-def test_node_that_rejoins_during_a_takeover_accepts_the_new_primary() -> None:
+def test_old_leader_that_rejoins_during_a_failover_accepts_the_new_leader() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     a, b, c, d = cluster.peers.values()
     a.put("t", 30, delay_ms=1_000)
@@ -495,7 +497,7 @@ def _finish(peer: Peer, job: JobId, attempt: int) -> None:
     peer.do(partial(peer.engine.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
-def test_job_enqueued_right_after_a_long_stall_waits_and_runs_once() -> None:
+def test_node_accepts_and_runs_new_jobs_right_after_a_long_stall() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     a.stopped = True
@@ -508,7 +510,7 @@ def test_job_enqueued_right_after_a_long_stall_waits_and_runs_once() -> None:
 
 
 @pytest.mark.parametrize("again", [100, 10_000])
-def test_resent_enqueue_call_creates_no_duplicate_after_the_job_has_moved(again: int) -> None:
+def test_enqueue_call_that_is_resent_after_a_failover_creates_no_duplicate_job(again: int) -> None:
     """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
@@ -625,7 +627,7 @@ def test_job_enqueued_on_both_sides_of_a_partition_runs_once() -> None:
         assert peer.outcomes([job]) == {"succeeded": 1}
 
 
-def test_long_jobs_run_at_most_twice_across_partition() -> None:
+def test_network_partition_causes_at_most_one_extra_run_of_a_long_job() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=40_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 16)
@@ -727,7 +729,7 @@ def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
     assert a.outcomes(jobs, 200_000) == {"succeeded": 6}
 
 
-def test_schedule_can_be_stopped_again_after_partition_heals() -> None:
+def test_schedule_can_be_stopped_after_a_network_partition_heals() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=20, specs=(TICK,))
     a = cluster.peers["a"]
     cluster.cut("a", "b")
@@ -778,7 +780,7 @@ def test_flapping_link_causes_no_failover() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-def test_retried_broadcast_job_is_reported_as_lost_if_its_target_member_is_dead() -> None:
+def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead() -> None:
     """The paused primary does not know that the member is dead, but the node that imports the job does."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a, b, c = cluster.peers.values()
@@ -803,7 +805,7 @@ def test_retried_broadcast_job_is_reported_as_lost_if_its_target_member_is_dead(
 
 
 @pytest.mark.parametrize("task", ["brief", "brief_all"])
-def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
+def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=specs)
     a, b, c = cluster.peers.values()
@@ -829,7 +831,7 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
 
 @pytest.mark.parametrize("successor_is_lower", [True, False])
 @pytest.mark.parametrize("split_ms", [0, 20_000])
-def test_each_job_gets_one_primary_after_two_nodes_import_the_same_shard(
+def test_each_job_has_one_primary_after_two_nodes_take_over_the_same_shard(
     split_ms: int, successor_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
@@ -892,7 +894,7 @@ def test_leaving_leader_answers_pending_requests_before_it_exits() -> None:
     assert all(isinstance(a.replies.get(ref), Accepted) for ref in refs)
 
 
-def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
+def test_node_notifies_clients_of_its_shutdown_and_refuses_their_new_jobs() -> None:
     cluster = form_cluster("a", "b")
     a = cluster.peers["a"]
     client = Incarnation(NodeId(b"c" * 16), 1, 0)
@@ -988,7 +990,7 @@ def handoffs(peer: Peer) -> Handoffs:
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])
-def test_leaving_node_never_hands_its_jobs_to_a_temporary_journal_recovery_node(is_recovery_node: bool) -> None:
+def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", run_duration_ms=5, disks=True)
     primary = cluster.peers["a"]
     jobs = primary.put("t", 5, delay_ms=60_000)

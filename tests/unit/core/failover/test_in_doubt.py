@@ -56,7 +56,7 @@ def state(peer: Peer, job: JobId) -> JobState | None:
     return answer.jobs[0].state if answer.jobs else None
 
 
-def test_during_a_partition_only_the_original_primary_starts_at_most_once_jobs() -> None:
+def test_backup_does_not_start_at_most_once_jobs_during_a_network_partition() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     successor, jobs = taken_over(cluster, 20)
     assert successor.events_of(JobsInDoubt) == [JobsInDoubt("a", 20)]
@@ -104,7 +104,7 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     assert state(successor, third) is JobState.DOUBTFUL
 
 
-def test_at_most_once_jobs_are_lost_if_their_primary_restarts_without_them() -> None:
+def test_at_most_once_jobs_get_status_lost_if_the_primary_restarts_without_data() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)

@@ -34,7 +34,7 @@ def term(peer: Peer) -> int:
     return log.term
 
 
-def test_single_node_owns_the_delayed_queue_from_the_start() -> None:
+def test_single_node_becomes_the_leader_at_startup() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.is_owner
@@ -50,7 +50,7 @@ def test_node_does_not_become_leader_while_it_looks_for_seeds() -> None:
     assert a.is_owner
 
 
-def test_joining_nodes_do_not_change_the_delayed_queue_owner() -> None:
+def test_leader_does_not_change_when_new_nodes_join() -> None:
     cluster = form_cluster("a", "b")
     for name in "cde":
         cluster.start(name, "a")
@@ -160,7 +160,7 @@ def test_joining_node_hands_its_delayed_jobs_to_the_leader() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_new_member_learns_which_delayed_queues_were_merged() -> None:
+def test_new_member_is_informed_that_two_delayed_queues_were_merged() -> None:
     """When many nodes start together, a new member may know only the owner of a shard that no longer exists."""
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b")
@@ -189,7 +189,7 @@ def test_next_oldest_member_is_the_backup_of_the_delayed_queue() -> None:
     assert cluster.sent(SnapshotChunk)
 
 
-def test_all_members_report_the_same_delayed_queue_owner() -> None:
+def test_all_members_report_the_same_leader() -> None:
     cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
         status = peer.ask_and_wait(GetStatus())
@@ -226,7 +226,7 @@ def test_late_announcement_from_a_former_leader_is_ignored() -> None:
     assert ownership.owner == successor.incarnation
 
 
-def test_leader_with_the_lower_term_wins_if_the_leader_with_the_higher_term_dies() -> None:
+def test_member_follows_the_remaining_leader_when_one_of_two_competing_leaders_dies() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     member_list, _, ownership = ownership_with(best, other)

@@ -51,7 +51,7 @@ def test_replaced_leader_does_not_change_the_delayed_queue_after_its_stall() -> 
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_leader_records_results_if_it_leaves_right_after_a_stall() -> None:
+def test_finished_jobs_are_not_repeated_if_the_leader_leaves_right_after_a_stall() -> None:
     """The owner verifies its ownership first. Otherwise the finished jobs would run again."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a = cluster.peers["a"]
@@ -125,7 +125,7 @@ def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> 
     assert len(cluster.runs_of(jobs)) == 5
 
 
-def test_task_defined_just_after_a_leader_stall_is_scheduled_once_leadership_is_confirmed() -> None:
+def test_leader_that_was_stalled_confirms_its_role_before_scheduling_a_new_task() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
@@ -160,7 +160,7 @@ def test_stalled_leader_resumes_with_a_new_term_if_its_successor_died() -> None:
     assert queue.id.term > name.term + 1
 
 
-def test_results_reported_while_the_leader_confirms_its_role_are_sent_again() -> None:
+def test_job_results_are_not_lost_while_the_leader_recovers_from_a_stall() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)

@@ -109,7 +109,7 @@ def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> 
     assert a.runs == []
 
 
-def test_backup_takes_over_if_a_primary_of_an_older_release_ignores_the_replica(
+def test_backup_becomes_primary_if_the_restarted_primary_ignores_the_offered_replica(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
@@ -121,7 +121,7 @@ def test_backup_takes_over_if_a_primary_of_an_older_release_ignores_the_replica(
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
-def test_backup_of_an_older_release_takes_over_instead_of_returning_its_replica(
+def test_backup_that_runs_an_older_release_takes_over_from_a_restarted_primary(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(

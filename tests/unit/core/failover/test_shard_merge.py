@@ -48,7 +48,9 @@ def live_jobs(*peers: Peer) -> int:
 
 @pytest.mark.parametrize("limits", [None, SMALL_STEPS], ids=["at once", "in chunks"])
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
-def test_finished_jobs_do_not_run_again_after_every_witness_was_replaced(delay_ms: int, limits: Limits | None) -> None:
+def test_finished_jobs_are_not_repeated_when_an_old_node_rejoins_entirely_new_members(
+    delay_ms: int, limits: Limits | None
+) -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS, limits=limits, slots=0)
     old, backup = owner_first(cluster)
     jobs = old.put("mail", 20, delay_ms)
@@ -66,7 +68,7 @@ def test_finished_jobs_do_not_run_again_after_every_witness_was_replaced(delay_m
     assert live_jobs(returned, last) == 0
 
 
-def test_returning_node_contributes_the_jobs_that_its_backup_never_received() -> None:
+def test_restarted_node_recovers_the_jobs_that_its_backup_never_received() -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     old, backup = owner_first(cluster)
     replicated = old.put("mail", 3, 2_000)
@@ -83,7 +85,7 @@ def test_returning_node_contributes_the_jobs_that_its_backup_never_received() ->
     assert sorted(item.run.job for item in cluster.runs_of(replicated + only_journaled)) == replicated + only_journaled
 
 
-def test_node_that_resumed_alone_drops_the_jobs_that_were_cancelled_meanwhile() -> None:
+def test_job_cancelled_during_a_node_outage_does_not_run_after_the_nodes_reconnect() -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     old, backup = owner_first(cluster)
     cancelled, wanted = old.put("mail", 2, 150_000)
@@ -99,7 +101,7 @@ def test_node_that_resumed_alone_drops_the_jobs_that_were_cancelled_meanwhile() 
     assert [item.run.job for item in cluster.runs_of([cancelled, wanted])] == [wanted]
 
 
-def test_replaced_arguments_survive_a_takeover_from_an_older_replica() -> None:
+def test_outdated_replica_does_not_overwrite_newer_job_arguments() -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     owner, backup = owner_first(cluster)
 
@@ -121,7 +123,9 @@ def test_replaced_arguments_survive_a_takeover_from_an_older_replica() -> None:
     assert [item.run.params for item in cluster.runs_of(jobs)] == [encode({"page": 1, "text": "new"}, "params")]
 
 
-def test_handoff_that_breaks_off_after_a_restart_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_discards_the_jobs_of_an_incomplete_handoff_from_a_restarted_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     old, backup = owner_first(cluster)
     (job,) = old.put("mail", 1, 2_000)
@@ -146,7 +150,7 @@ def test_handoff_that_breaks_off_after_a_restart_leaves_nothing_behind(monkeypat
     assert answer.reason is Refusal.UNKNOWN_JOB
 
 
-def test_shard_forgets_the_log_that_it_absorbed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_of_merged_logs_drops_its_oldest_entry_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
     history = lineage.Lineage()
     history.absorb([(1, 10), (2, 20)])

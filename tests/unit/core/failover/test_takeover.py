@@ -66,7 +66,7 @@ def test_killing_a_primary_repeats_only_the_jobs_that_were_running_on_it(primary
         assert begun.run.attempt <= 2
 
 
-def test_fencing_tokens_increase_across_takeover() -> None:
+def test_job_that_runs_again_after_a_failover_gets_a_higher_fencing_token() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=500)
     a = cluster.peers["a"]
     jobs = a.put("t", 30)
@@ -168,7 +168,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     assert job in a.engine.shards.own.shard.dead
 
 
-def test_crash_count_survives_death_of_the_primary() -> None:
+def test_number_of_crashes_caused_by_a_job_is_kept_after_the_primary_dies() -> None:
     poison = TaskSpec("poison")
     cluster = form_cluster("a", "b", "c", "d", "e", specs=(poison,), run_duration_ms=60_000)
     (job,) = cluster.peers["c"].put("poison")
@@ -223,7 +223,7 @@ def test_unstarted_at_most_once_jobs_run_after_takeover() -> None:
     assert other.outcomes(jobs) == ends
 
 
-def test_broadcast_loses_only_the_child_job_of_the_killed_member() -> None:
+def test_killing_a_member_affects_only_its_own_child_job_of_a_broadcast() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
@@ -261,7 +261,7 @@ def test_child_jobs_of_a_broadcast_run_once_after_the_primary_is_killed() -> Non
 
 @pytest.mark.parametrize(("away_ms", "status"), [(1_500, Status.SUCCEEDED), (15_000, Status.LOST)])
 @pytest.mark.parametrize("after_ms", [0, 100])
-def test_child_job_succeeds_only_if_its_isolated_member_reconnects_in_time(
+def test_child_job_survives_a_short_network_partition_but_not_a_long_partition(
     after_ms: int, away_ms: int, status: Status
 ) -> None:
     """The child job is lost if its member is declared dead first, and it never runs twice."""
@@ -439,7 +439,7 @@ def test_jobs_survive_two_primaries_killed_together() -> None:
     assert is_drained(cluster)
 
 
-def test_each_job_emits_one_finished_event_across_takeover() -> None:
+def test_each_job_emits_exactly_one_finished_event_despite_a_failover() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30)
     jobs = cluster.peers["a"].put("t", 60)
     cluster.run(20)
@@ -493,7 +493,7 @@ TINY = Limits(at_once_count=5, chunk_bytes=300)
 
 
 @pytest.mark.parametrize("interruption", ["primary returns", "successor dies", "no second event"])
-def test_gradual_import_of_large_shard_survives_interruptions(interruption: str) -> None:
+def test_no_job_is_lost_when_the_takeover_of_a_large_shard_is_interrupted(interruption: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=30, limits=replace(TINY, backups=2))
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
@@ -546,7 +546,7 @@ def test_former_primary_learns_which_node_took_over_its_large_shard() -> None:
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_restart_during_import_of_large_shard_loses_no_jobs(names: str) -> None:
+def test_no_job_is_lost_if_the_new_primary_restarts_during_a_takeover(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, disks=True, limits=replace(TINY, backups=len(names) - 1))
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
@@ -579,7 +579,7 @@ def run_until_half_imported(cluster: Cluster, jobs: list[JobId]) -> Peer:
                 return peer
 
 
-def test_large_delayed_queue_is_imported_in_order_of_due_time() -> None:
+def test_new_leader_loads_the_earliest_delayed_jobs_first() -> None:
     cluster = form_cluster("a", "b", "c", limits=TINY)
     first = owner(cluster)
     late, soon = first.put("t", 200, delay_ms=60_000), first.put("t", 200, delay_ms=20_000)
@@ -594,7 +594,7 @@ def test_large_delayed_queue_is_imported_in_order_of_due_time() -> None:
     assert is_drained(cluster)
 
 
-def test_job_ids_stay_reserved_during_gradual_import() -> None:
+def test_duplicate_job_ids_are_detected_while_the_new_leader_is_still_loading_jobs() -> None:
     cluster = form_cluster("a", "b", "c", limits=TINY)
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=20_000)
@@ -609,7 +609,7 @@ def test_job_ids_stay_reserved_during_gradual_import() -> None:
 
 
 @pytest.mark.parametrize("back", [True, False])
-def test_delayed_jobs_survive_if_the_successor_dies_while_importing_them(back: bool) -> None:
+def test_delayed_jobs_survive_if_the_new_leader_dies_while_loading_them(back: bool) -> None:
     cluster = form_cluster("a", "b", "c", "d", limits=replace(TINY, backups=2))
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=5_000)
@@ -627,7 +627,7 @@ def test_delayed_jobs_survive_if_the_successor_dies_while_importing_them(back: b
 
 
 @pytest.mark.parametrize("count", [3, 200])
-def test_old_replicas_are_kept_until_the_imported_jobs_are_replicated_again(count: int) -> None:
+def test_jobs_survive_if_the_new_primary_dies_right_after_a_takeover(count: int) -> None:
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = form_cluster("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))
     a = cluster.peers["a"]
@@ -645,7 +645,7 @@ def test_old_replicas_are_kept_until_the_imported_jobs_are_replicated_again(coun
     assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
 
 
-def test_at_most_once_jobs_are_imported_in_one_step() -> None:
+def test_new_primary_loads_all_at_most_once_jobs_in_a_single_step() -> None:
     cluster = form_cluster("a", "b", "c", slots=0, limits=replace(TINY, backups=2))
     a = cluster.peers["a"]
     cluster.run(100)

@@ -65,7 +65,7 @@ def test_jobs_blocked_by_a_limit_do_not_delay_other_tasks() -> None:
     assert len(cluster.runs_of(waiting)) == 3
 
 
-def test_each_argument_value_has_its_own_limit() -> None:
+def test_concurrency_limit_can_apply_separately_to_each_argument_value() -> None:
     per_customer = LimitSpec("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
     cluster = cluster_with(TaskSpec("sync", limits=(per_customer,)))
     peer = cluster.peers["b"]
@@ -78,7 +78,7 @@ def test_each_argument_value_has_its_own_limit() -> None:
     assert max_concurrency(cluster.runs_of([job for group in jobs.values() for job in group])) == 5
 
 
-def test_flood_from_one_customer_does_not_starve_others() -> None:
+def test_many_jobs_from_one_customer_do_not_starve_other_customers() -> None:
     limits = LimitSpec("all", running=2), LimitSpec("sync(customer)", running=2, by="customer")
     cluster = cluster_with(TaskSpec("sync", limits=limits))
     flood = cluster.peers["a"].put("sync", 100, params=params_for(1))
@@ -162,7 +162,7 @@ def _ran_in_order(cluster: Cluster, jobs: list[JobId]) -> bool:
     return [item.run.job for item in cluster.runs_of(jobs)] == jobs
 
 
-def test_limited_jobs_run_in_fifo_order() -> None:
+def test_jobs_with_a_concurrency_limit_start_in_the_order_they_were_enqueued() -> None:
     cluster = cluster_with(TaskSpec("one", limits=(LimitSpec("one()", running=1),)))
     jobs = [job for _ in range(5) for job in cluster.peers["b"].put("one", 3)]
     assert isinstance(cluster.peers["b"].answer, Accepted) or cluster.run(50) is None
@@ -249,7 +249,7 @@ def test_rate_limit_spreads_jobs_over_time_and_is_never_exceeded() -> None:
     assert runs[-1].at_ms - started_at_ms < 300 * 1_000 / 48
 
 
-def test_burst_of_jobs_starts_at_once_and_then_the_rate_applies() -> None:
+def test_rate_limit_allows_an_initial_burst_and_then_enforces_the_rate() -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=10, per_ms=1_000, burst=5),)))
     jobs = cluster.peers["a"].put("call", 20)
     cluster.run(50)
@@ -302,7 +302,7 @@ def test_rate_limit_is_respected_when_the_leader_changes(starts: int, per_ms: in
     assert max_starts_within(cluster.runs_of(jobs), per_ms) <= starts
 
 
-def test_toomany_error_pauses_the_shared_rate_limit_and_uses_no_retry() -> None:
+def test_too_many_requests_error_pauses_all_tasks_that_share_the_rate_limit() -> None:
     api = LimitSpec("api", starts=100, per_ms=1_000)
     node = Node(
         TaskSpec("call", limits=(api, LimitSpec("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
@@ -321,7 +321,7 @@ def test_toomany_error_pauses_the_shared_rate_limit_and_uses_no_retry() -> None:
     assert (node.runs[job].attempt, node.runs[job].tries) == (2, 1)
 
 
-def test_toomany_error_without_a_rate_limit_pauses_only_that_customer() -> None:
+def test_too_many_requests_error_pauses_only_the_jobs_of_the_affected_customer() -> None:
     node = Node(TaskSpec("sync", limits=(LimitSpec("sync(customer)", 2, "customer"),)), capacity=9)
     (job,) = node.enqueue("sync", params=params_for(1))
     node.report(replace(node.make_report(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
@@ -364,7 +364,7 @@ def test_jobs_keep_their_order_when_several_tasks_compete_for_shared_permits() -
         assert [job for job in started if job in group] == group
 
 
-def test_rate_limit_applies_to_jobs_queued_before_the_node_had_slots() -> None:
+def test_rate_limit_applies_to_jobs_that_were_enqueued_while_no_worker_was_available() -> None:
     node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000),)))
     jobs = [node.enqueue("call")[0] for _ in range(4)]
     node.capacity(10)
@@ -381,7 +381,7 @@ def test_rate_limit_applies_to_jobs_queued_before_the_node_had_slots() -> None:
 HOURLY = TaskSpec("hourly", limits=(LimitSpec("hourly()", starts=1, per_ms=3_600_000),))
 
 
-def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limit_state_survives_journal_compaction_and_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)
     cluster = form_cluster("a", disks=True, specs=(HOURLY,))
     jobs = cluster.peers["a"].put("hourly", 2)
@@ -392,7 +392,7 @@ def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.M
     assert len(cluster.runs_of(jobs)) == 1
 
 
-def test_slow_rate_limit_survives_restart_after_a_job_is_replaced() -> None:
+def test_rate_limit_state_survives_a_restart_after_job_arguments_were_changed() -> None:
     """Workflow steps get their arguments from `Replaced`. Found by seed 91280008 with `--limits --flows --cron`."""
     slow = TaskSpec("slow", limits=(LimitSpec("slow()", starts=1, per_ms=5_000),))
     cluster = form_cluster("a", disks=True, specs=(slow,))

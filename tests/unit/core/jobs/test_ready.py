@@ -96,7 +96,7 @@ def test_task_without_a_worker_blocks_no_other_task(queue: ReadyQueue, ready: Re
     assert queue.take(9, ready, ALL) == [1, 2]
 
 
-def test_task_keeps_its_turn_when_its_first_queued_jobs_are_no_longer_ready(queue: ReadyQueue, ready: Ready) -> None:
+def test_skipping_stale_queue_entries_does_not_change_the_order_of_tasks(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3))
     queue.push("news", 0, ids(11, 12))
     ready -= {JobId(1), JobId(2)}
@@ -117,7 +117,7 @@ def test_thousands_of_tasks_without_ready_jobs_are_skipped(queue: ReadyQueue, re
     assert len(queue) == 0
 
 
-def test_task_counts_as_waiting_only_while_it_has_ready_jobs(queue: ReadyQueue, ready: Ready) -> None:
+def test_count_of_waiting_jobs_per_task_includes_only_ready_jobs(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
     queue.push("mail", 5, ids(3))
     queue.push("news", 0, ids(11))
@@ -129,7 +129,7 @@ def test_task_counts_as_waiting_only_while_it_has_ready_jobs(queue: ReadyQueue, 
     assert len(queue) == 0
 
 
-def test_pruning_keeps_ready_jobs_in_order(queue: ReadyQueue, ready: Ready) -> None:
+def test_removing_stale_queue_entries_keeps_ready_jobs_in_order(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3, 2))
     queue.push("news", 0, ids(11))
     queue.push("mail", 5, ids(4))
@@ -252,7 +252,7 @@ def test_old_due_time_of_a_rescheduled_or_removed_job_is_ignored(waiting: DueTim
     assert queue.first_due_at_ms() is None
 
 
-def test_pruning_keeps_the_jobs_that_are_still_delayed(waiting: DueTimes) -> None:
+def test_removing_stale_queue_entries_keeps_jobs_that_are_still_delayed(waiting: DueTimes) -> None:
     queue = due_queue(waiting, *((number % 7, number) for number in range(50)))
     for number in range(0, 50, 2):
         del waiting[JobId(number)]
@@ -261,7 +261,7 @@ def test_pruning_keeps_the_jobs_that_are_still_delayed(waiting: DueTimes) -> Non
     assert queue.take(9) == sorted(ids(*range(1, 50, 2)), key=lambda job: (job % 7, job))
 
 
-def test_jobs_become_due_in_order_when_stored_in_many_sorted_lists(
+def test_delayed_jobs_stay_ordered_by_due_time_after_random_queue_operations(
     waiting: DueTimes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(due, "RUN_LENGTH", 5)

@@ -44,7 +44,7 @@ def test_each_outcome_has_its_own_ttl(store: ResultStore) -> None:
     assert store.deadline_ms() == 600
 
 
-def test_child_outcomes_expire_with_the_parent_outcome(store: ResultStore) -> None:
+def test_results_of_child_jobs_expire_together_with_the_result_of_the_parent_job(store: ResultStore) -> None:
     store.add(A, SUCCEEDED, {ME: SUCCEEDED}, 100, 50)
     assert store.child_outcomes(A) == {ME: SUCCEEDED}
     store.expire(150)
@@ -58,7 +58,7 @@ def test_full_store_evicts_the_oldest_outcome(store: ResultStore) -> None:
     assert len(store) == 3
 
 
-def test_second_outcome_of_a_job_gets_a_full_ttl(store: ResultStore) -> None:
+def test_expiry_time_is_reset_when_a_job_stores_a_second_result(store: ResultStore) -> None:
     store.add(A, FAILED, None, 0, 100)
     store.drop(A)
     assert store.outcome(A) is None
@@ -69,7 +69,7 @@ def test_second_outcome_of_a_job_gets_a_full_ttl(store: ResultStore) -> None:
     assert store.outcome(A) is None
 
 
-def test_count_limit_holds_after_a_job_finishes_twice(store: ResultStore) -> None:
+def test_store_respects_its_size_limit_after_a_job_finishes_twice(store: ResultStore) -> None:
     store.add(A, FAILED, None, 0, 100)
     store.drop(A)
     for job in (A, B, C, D):
@@ -77,7 +77,9 @@ def test_count_limit_holds_after_a_job_finishes_twice(store: ResultStore) -> Non
     assert [job for job in (A, B, C, D) if job in store] == [B, C, D]
 
 
-def test_repeatedly_dropped_outcomes_leak_no_memory(store: ResultStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatedly_adding_and_removing_a_result_leaks_no_memory(
+    store: ResultStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("zhero.core.jobs.result_store.STALE_MAX_COUNT", 20)
     store.add(B, SUCCEEDED, None, 0, 10**6)
     tracemalloc.start()
@@ -131,7 +133,7 @@ def imported(store: ResultStore) -> list[JobId]:
     return [job for job in (A, B, C, D) if store.was_imported(job)]
 
 
-def test_ids_of_jobs_taken_over_are_remembered_while_the_former_primary_might_return(store: ResultStore) -> None:
+def test_job_ids_received_in_a_takeover_expire_after_a_fixed_time(store: ResultStore) -> None:
     store.mark_imported([A, B])
     store.mark_imported([C])
     store.expire(1_000)
@@ -146,7 +148,7 @@ def test_ids_of_jobs_taken_over_are_remembered_while_the_former_primary_might_re
     assert imported(store) == []
 
 
-def test_number_of_imported_ids_is_bounded() -> None:
+def test_store_keeps_a_limited_number_of_job_ids_from_merged_shards() -> None:
     store = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0))
     for job in (A, B, C, B, D):
         store.mark_imported([job])
@@ -155,7 +157,7 @@ def test_number_of_imported_ids_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("has_children", [False, True])
-def test_bulk_export_matches_export_of_single_jobs(has_children: bool) -> None:
+def test_exporting_jobs_together_or_separately_gives_the_same_data(has_children: bool) -> None:
     store = ResultStore(Limits())
     jobs = [JobId(number) for number in range(1, 13)]
     store.add_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)

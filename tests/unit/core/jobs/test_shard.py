@@ -99,7 +99,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
 @pytest.mark.parametrize(
     "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Unassigned([A]), RetryAt(A, FAILED, 9, True)]
 )
-def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None:
+def test_shard_stays_consistent_after_a_log_entry_refers_to_an_unknown_job(entry: Entry) -> None:
     shard = new_shard()
     shard.apply(put(A))
     with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
@@ -127,7 +127,7 @@ def test_context_headers_are_freed_when_their_jobs_finish() -> None:
     assert (len(shard), shard.bytes) == (0, 0)
 
 
-def test_size_and_state_counts_track_every_transition() -> None:
+def test_shard_updates_its_size_and_job_counts_when_jobs_change_state() -> None:
     shard = new_shard()
     shard.apply(put(A, B, params=b"12345"))
     shard.apply(put(C, due_at_ms=9, params=b"123"))
@@ -144,7 +144,7 @@ def test_size_and_state_counts_track_every_transition() -> None:
     assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
 
 
-def test_every_run_counts_as_an_attempt_but_some_runs_use_no_retry() -> None:
+def test_attempts_and_retries_are_counted_separately() -> None:
     shard = new_shard()
     shard.apply(put(A))
     for counted in (True, False, True):
@@ -168,7 +168,7 @@ def test_attempt_reported_by_two_primaries_counts_once() -> None:
     assert (info.state, info.attempt, info.tries, info.node) == (JobState.ASSIGNED, 1, 0, OTHER)
 
 
-def test_returned_job_keeps_its_attempt_number_and_is_dispatched_first() -> None:
+def test_job_rejected_by_a_worker_returns_to_the_front_of_the_queue() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C))
     assert shard.take(2, ME, ALL) == [A, B]
@@ -260,7 +260,7 @@ def test_jobs_due_together_keep_their_order() -> None:
 # --- finished jobs ----------------------------------------------------------------------------------------------------
 
 
-def test_finished_job_is_reported_with_its_record() -> None:
+def test_report_of_a_finished_job_includes_its_start_time_and_outcome() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
@@ -273,7 +273,7 @@ def test_finished_job_is_reported_with_its_record() -> None:
     assert shard.results.outcome(A) is SUCCEEDED
 
 
-def test_finished_jobs_with_the_same_worker_header_and_status_are_reported_together() -> None:
+def test_finished_jobs_are_reported_separately_if_their_workers_or_tasks_differ() -> None:
     shard = new_shard(id_ttl_ms=10**6)
     shard.apply(put(A, B))
     shard.apply(replace(put(C), keyed=True))
@@ -313,7 +313,7 @@ def test_jobs_finishing_together_keep_their_own_results(has_started, last) -> No
     shard.check()
 
 
-def test_jobs_that_finish_on_their_first_attempt_allocate_no_records() -> None:
+def test_no_record_object_is_allocated_for_jobs_that_succeed_on_the_first_attempt() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(put(C, D))
@@ -351,7 +351,7 @@ def test_job_record_is_created_on_demand() -> None:
     shard.check()
 
 
-def test_finishing_a_job_twice_in_one_entry_raises_bug() -> None:
+def test_log_entry_that_finishes_a_job_twice_raises_an_internal_error() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
@@ -359,7 +359,7 @@ def test_finishing_a_job_twice_in_one_entry_raises_bug() -> None:
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
 
-def test_entry_that_adds_the_same_job_id_twice_raises_bug() -> None:
+def test_log_entry_that_adds_a_job_id_twice_raises_an_internal_error() -> None:
     with pytest.raises(Bug, match="twice"):
         new_shard().apply(put(A, A))
 
@@ -455,7 +455,7 @@ def test_broadcast_records_the_outcome_of_each_child() -> None:
     assert shard.state(remote_child) is JobState.DEAD
 
 
-def test_imported_results_supply_missing_child_outcomes() -> None:
+def test_merging_a_shard_adds_the_missing_results_of_child_jobs() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
@@ -481,7 +481,7 @@ def test_retrying_a_failed_broadcast_child_creates_a_standalone_job_on_the_same_
     assert shard.take(9, ME, ALL) == [local_child]
 
 
-def test_repeated_broadcast_replaces_a_dead_child_job_that_has_the_same_id() -> None:
+def test_repeated_broadcast_replaces_the_failed_child_job_of_the_earlier_broadcast() -> None:
     shard = new_shard()
     (child,) = start_broadcast(shard, members=(ME,))
     shard.apply(Assigned([child], ME))
@@ -513,7 +513,7 @@ def test_one_log_entry_both_advances_the_schedule_and_enqueues_its_job() -> None
     assert (info.number, info.enqueued_at_ms) == (8, 1001)
 
 
-def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
+def test_finishing_a_scheduled_run_sets_the_next_due_time() -> None:
     shard = shard_with_schedule()
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(Assigned([OCCURRENCE], ME))
@@ -528,7 +528,7 @@ def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
-def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int) -> None:
+def test_fixed_rate_schedule_is_due_at_exact_multiples_of_the_period(end_ms: int, due_ms: int) -> None:
     shard = shard_with_schedule(fixed_rate=True)
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(Done([OCCURRENCE], [CANCELLED], end_ms))
@@ -536,7 +536,7 @@ def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_schedule_keeps_a_due_time_that_was_postponed_during_a_run(fixed_rate: bool) -> None:
+def test_finishing_a_run_does_not_overwrite_a_due_time_that_was_postponed(fixed_rate: bool) -> None:
     shard = shard_with_schedule()
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     shard.apply(ScheduleStopped("tick"))
@@ -566,7 +566,7 @@ def test_child_job_of_a_periodic_broadcast_has_the_run_number_of_its_parent() ->
     assert shard.finished[-1].number == 0
 
 
-def test_schedule_entry_that_is_out_of_sequence_raises_bug() -> None:
+def test_schedule_update_that_is_out_of_order_raises_an_internal_error() -> None:
     for entry in (
         ScheduleAdvanced(TICK, occurrence_id("tick", 7), 7, 1001, 0),
         ScheduleAdvanced(Header("unknown"), occurrence_id("unknown", 1), 1, 1001, 0),

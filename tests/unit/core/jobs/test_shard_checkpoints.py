@@ -42,7 +42,7 @@ def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
     assert isinstance(worker.ask_and_wait(SaveCheckpoint(JobId(5), PAGE)), Refused)
 
 
-def test_saving_a_checkpoint_waits_for_failover() -> None:
+def test_saving_a_checkpoint_succeeds_even_if_the_primary_has_just_died() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     primary, worker, _, job = start_remote_job(cluster)
     cluster.run(100)

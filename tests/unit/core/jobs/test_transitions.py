@@ -103,12 +103,12 @@ def assert_rejected(shard: Shard, entry: Entry) -> None:
     shard.check()
 
 
-def test_table_covers_every_entry_type_that_affects_a_job() -> None:
+def test_transition_table_covers_every_log_entry_type_that_changes_a_job() -> None:
     assert {entry for _, entry in TRANSITIONS} == ENTRIES.keys()
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is not None])
-def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[Entry]) -> None:
+def test_each_transition_leads_to_the_state_given_in_the_transition_table(state: JobState, kind: type[Entry]) -> None:
     shard = shard_with_job_in(state)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
@@ -120,7 +120,7 @@ def test_job_added_with_a_due_time_is_delayed() -> None:
     assert shard_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
 
 
-def test_job_becomes_delayed_if_it_is_confirmed_as_unstarted_before_its_due_time() -> None:
+def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
     shard.apply(DoubtCleared([JOB]))
@@ -130,7 +130,7 @@ def test_job_becomes_delayed_if_it_is_confirmed_as_unstarted_before_its_due_time
     assert shard.take_due(50) == [JOB]
 
 
-def test_unassigned_job_is_marked_doubtful_if_its_unreachable_primary_might_start_it() -> None:
+def test_job_is_not_requeued_if_its_former_primary_might_still_start_it() -> None:
     shard = Shard("own", ME, 1, Limits())
     assigned = replace(DOUBTFUL_RECORD, state=JobState.ASSIGNED, worker=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
@@ -140,14 +140,14 @@ def test_unassigned_job_is_marked_doubtful_if_its_unreachable_primary_might_star
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])
-def test_applying_a_state_transition_that_is_marked_as_ignored_is_rejected(state: JobState, kind: type[Entry]) -> None:
+def test_shard_rejects_a_log_entry_that_does_not_apply_to_the_job_state(state: JobState, kind: type[Entry]) -> None:
     shard = shard_with_job_in(state)
     assert not shard.allows(JOB, kind)
     assert_rejected(shard, ENTRIES[kind])
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in TRANSITIONS])
-def test_transition_missing_from_the_table_raises_bug(state: JobState, kind: type[Entry]) -> None:
+def test_undefined_state_transition_raises_an_internal_error(state: JobState, kind: type[Entry]) -> None:
     shard = shard_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
         shard.allows(JOB, kind)

@@ -107,7 +107,7 @@ def test_backup_with_a_slow_disk_acknowledges_entries_before_writing_them() -> N
 
 
 @pytest.mark.parametrize("is_optional", [True, False])
-def test_shutdown_runs_ready_jobs_unless_the_journal_was_configured(is_optional: bool) -> None:
+def test_ready_jobs_are_left_in_an_explicitly_configured_journal_at_shutdown(is_optional: bool) -> None:
     """With a configured journal, the ready jobs are left for the next node."""
     cluster = form_cluster("a", run_duration_ms=50, limits=LIMITS if is_optional else None, disks=True)
     node = cluster.peers["a"]
@@ -150,7 +150,7 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
+def test_compaction_stops_tracking_finished_jobs_whose_results_have_expired() -> None:
     shard, compaction = shard_with_jobs(A, 1, 10), Compaction()
     live_jobs = [JobId(number) for number in range(1, 11)]
     compaction.track_entry(Put(HEADER, [(job, NO_PARAMS) for job in live_jobs], 1_000), shard)

@@ -66,7 +66,7 @@ def test_lost_message_is_resent_with_exponential_backoff() -> None:
     assert intervals_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
 
 
-def test_lost_message_is_resent_immediately_when_a_new_message_is_sent_after_an_outage() -> None:
+def test_lost_message_is_resent_without_backoff_when_the_peer_responds_again() -> None:
     local, remote = pair()
     local.send_ping(1, 0)
     now_ms = 0
@@ -81,7 +81,7 @@ def test_lost_message_is_resent_immediately_when_a_new_message_is_sent_after_an_
     assert remote.received == [Ping(1), Ping(2)]
 
 
-def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
+def test_resends_caused_by_duplicate_acks_are_rate_limited() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     assert local.receive(ack_frames(0), FAST_RESEND_MS - 1) == []
@@ -90,7 +90,7 @@ def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     assert [frame.reliable for frame in local.receive(ack_frames(0), 2 * FAST_RESEND_MS)] == [[Ping(1)]]
 
 
-def test_resend_timeout_grows_by_the_measured_round_trip_time_after_a_new_ack() -> None:
+def test_resend_delay_includes_the_measured_round_trip_time() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     local.send_ping(2, FAST_RESEND_MS)
@@ -99,7 +99,7 @@ def test_resend_timeout_grows_by_the_measured_round_trip_time_after_a_new_ack() 
     assert [frame.reliable for frame in local.receive(ack_frames(1), 3 * FAST_RESEND_MS)] == [[Ping(2)]]
 
 
-def test_slow_ack_after_outage_does_not_delay_resend() -> None:
+def test_network_outage_does_not_increase_the_delay_of_later_resends() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     local.send_ping(2, 10)  # lost
@@ -123,7 +123,7 @@ def test_slow_round_trips_cause_no_resends() -> None:
         assert local.receive(ack_frames(number), now_ms) == []
 
 
-def test_ack_attached_to_a_data_frame_causes_no_resend_before_the_timeout() -> None:
+def test_duplicate_ack_in_a_data_frame_does_not_cause_an_early_resend() -> None:
     local, remote = pair()
     local.send_ping(1, 0)
     assert not any(frame.reliable for frame in local.receive(remote.send_ping(1, 0), LAN.resend_ms - 1))
@@ -131,7 +131,7 @@ def test_ack_attached_to_a_data_frame_causes_no_resend_before_the_timeout() -> N
     assert [frame.reliable for frame in local.flush(LAN.resend_ms)] == [[Ping(1)]]
 
 
-def test_unreliable_messages_follow_all_reliable_frames() -> None:
+def test_unreliable_messages_are_sent_in_the_last_frame() -> None:
     """A leave message must be the last message that a peer receives."""
     local = pair()[0]
     for number in range(3):
@@ -145,7 +145,7 @@ def test_unreliable_messages_follow_all_reliable_frames() -> None:
     ]
 
 
-def test_frame_that_names_no_receiver_is_not_treated_as_an_ack() -> None:
+def test_frame_without_a_receiver_id_does_not_trigger_a_resend() -> None:
     local, _ = pair()
     local.send_ping(1, 0)
     assert local.receive([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
@@ -160,7 +160,7 @@ def test_repeated_ack_is_ignored_when_nothing_is_in_flight() -> None:
     assert local.link.deadline_ms() is None
 
 
-def test_query_right_after_outage_reaches_all_members() -> None:
+def test_query_reaches_all_members_as_soon_as_a_network_partition_ends() -> None:
     cluster = Cluster()
     a, _, _ = cluster.start("a"), cluster.start("b", "a"), cluster.start("c", "a")
     cluster.run(3_000)
@@ -197,7 +197,7 @@ def test_ack_for_job_reports_is_sent_alone_after_the_ack_delay() -> None:
     assert [frame.reliable for frame in local.flush(ACK_DELAY_MS)] == [[REPORTS_ACKED, REPORTS_ACKED]]
 
 
-def test_ack_for_job_reports_is_sent_with_an_unreliable_message() -> None:
+def test_pending_ack_for_job_reports_shares_a_frame_with_an_unreliable_message() -> None:
     local, _ = pair()
     local.outbox.send_reliable(THERE, REPORTS_ACKED)
     local.outbox.send(THERE, Pong(1))

@@ -158,7 +158,7 @@ def test_survivor_of_a_mass_failure_refuses_jobs_until_new_members_join() -> Non
     assert {started.run.job for started in cluster.runs_of(jobs)} == set(jobs)
 
 
-def test_callers_wait_only_a_limited_time_for_the_first_quorum() -> None:
+def test_enqueue_is_refused_if_a_new_cluster_reaches_no_quorum_in_time() -> None:
     cluster = Cluster(Limits(majority=True, quorum=2))
     one = cluster.start("a", "b")
     one.run_duration_ms = 5
@@ -208,7 +208,7 @@ def test_takeover_waits_until_the_lease_of_the_killed_primary_expires() -> None:
     assert min(taken) >= killed_ms + LEASE_MS
 
 
-def test_takeover_proceeds_when_primary_restarts_without_journal() -> None:
+def test_jobs_survive_when_their_primary_restarts_without_a_journal() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000, limits=MAJORITY)
     jobs = cluster.peers["a"].put("t", 30)
     cluster.run(50)
@@ -274,7 +274,7 @@ def grant(majority: Majority, *numbers: int, at_ms: int) -> bool:
 @pytest.mark.parametrize(
     ("members", "grant_count", "has_lease"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)]
 )
-def test_majority_needs_over_half_the_members_or_half_including_the_oldest(
+def test_half_of_the_members_form_a_majority_if_they_include_the_oldest_member(
     members: int, grant_count: int, has_lease: bool
 ) -> None:
     majority, _ = majority_of(members)
@@ -305,7 +305,7 @@ def test_node_loses_its_lease_when_it_rejoins() -> None:
     assert not majority.has_lease
 
 
-def test_dead_members_stop_counting_as_voters_only_while_the_lease_is_held() -> None:
+def test_only_a_node_with_a_majority_removes_dead_members_from_the_voters() -> None:
     majority, member_list = majority_of(5)
     assert grant(majority, 2, 3, at_ms=1_000)
     for number in (4, 5):

@@ -5,7 +5,7 @@ from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.values import Pause, TaskSpec
 
 
-def test_hash_of_nested_options_is_unchanged_since_an_earlier_release() -> None:
+def test_hash_of_task_options_stays_the_same_across_releases() -> None:
     """The hashed text contains field and class names, so a rename would change the hash."""
     limit, unique = LimitSpec("db", running=2, by="user"), UniqueRule(("user",), "replace")
     spec = TaskSpec("t", cron="0 9 * * * UTC", limits=(limit,), unique=unique)

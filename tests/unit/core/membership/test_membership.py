@@ -84,7 +84,7 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
 
 @pytest.mark.parametrize("has_disk", [False, True])
 @pytest.mark.parametrize("seeds", ["a", "silent a"])
-def test_new_member_starts_waiting_job_without_any_resend(seeds: str, has_disk: bool) -> None:
+def test_new_member_starts_a_queued_job_immediately_after_joining(seeds: str, has_disk: bool) -> None:
     cluster = Cluster()
     primary = cluster.start("a", slots=0, has_disk=has_disk)
     primary.define(HELLO)
@@ -123,7 +123,7 @@ def test_node_starts_alone_if_its_seeds_are_unresponsive_and_merges_later() -> N
     assert early.member_names == late.member_names == ["a", "b"]
 
 
-def test_pending_calls_are_refused_if_the_node_leaves_before_it_has_joined() -> None:
+def test_pending_enqueue_is_refused_if_the_node_shuts_down_while_joining() -> None:
     cluster = Cluster()
     early = cluster.start("a", "b")
     early.define(HELLO)
@@ -143,7 +143,7 @@ def test_two_clusters_merge_through_common_member() -> None:
     assert {tuple(sorted(peer.member_names)) for peer in [*one, *other, link]} == {("a", "b", "m", "x", "y")}
 
 
-def test_task_table_reaches_other_members() -> None:
+def test_members_learn_which_tasks_another_member_defines() -> None:
     cluster, a, b, _ = three()
     b.define(HELLO, TaskSpec("bye"))
     cluster.run(1_500)
@@ -170,7 +170,7 @@ def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
         assert {event.cause for event in peer.events_of(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
 
 
-def test_member_that_refuses_connections_is_declared_dead_even_if_other_peers_are_silent() -> None:
+def test_member_that_refuses_connections_is_declared_dead_without_confirmation_from_peers() -> None:
     cluster, a, b, c = three()
     b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
@@ -226,7 +226,7 @@ def test_node_killed_on_another_host_is_detected_in_about_a_second(size: int) ->
         assert peer.member_names == names[:-1]
 
 
-def test_refused_connection_is_ignored_until_the_member_has_sent_a_heartbeat() -> None:
+def test_member_without_a_first_heartbeat_is_not_declared_dead_on_a_connection_error() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -310,7 +310,7 @@ def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
-def test_node_can_join_even_if_the_join_counter_has_reached_its_maximum() -> None:
+def test_node_can_join_when_another_member_has_the_largest_possible_sequence_number() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -361,7 +361,7 @@ def test_briefly_suspended_node_is_no_longer_suspected_after_it_resumes() -> Non
     ]
 
 
-def test_stalled_node_confirms_its_membership_despite_slow_ping_replies() -> None:
+def test_node_confirms_its_membership_after_a_process_pause_on_a_slow_network() -> None:
     cluster, _, _, c = three()
     cluster.latency_ms = LAN.ping_ms
     c.stopped = True
@@ -474,7 +474,7 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
 # --- suspicion ----------------------------------------------------------------------------------------------------
 
 
-def test_suspected_node_refutes_the_suspicion_again_if_a_member_missed_the_first_refutation() -> None:
+def test_node_refutes_a_repeated_suspicion_only_to_the_member_that_sent_it() -> None:
     cluster, a, b, c = three()
     _send_suspicion(a, b, count=1)
     assert {(to, update.refute_count) for to, update in _refutations(a)} == {(b.incarnation, 2), (c.incarnation, 2)}
@@ -606,7 +606,7 @@ def test_second_node_with_the_id_of_a_live_node_is_rejected() -> None:
     assert c.events_of(IdentityTaken) == []
 
 
-def test_isolated_node_with_a_duplicate_id_is_rejected_even_if_it_booted_first() -> None:
+def test_older_node_cannot_join_with_the_id_of_a_current_member() -> None:
     cluster, a, b, c = three()
     copy = Peer(cluster, "again", [], c.incarnation.boot - 1, node=c.incarnation.node)
     cluster.peers["again"] = copy
@@ -619,7 +619,7 @@ def test_isolated_node_with_a_duplicate_id_is_rejected_even_if_it_booted_first()
     assert c.events_of(IdentityTaken) == []
 
 
-def test_restarted_node_replaces_its_old_process_before_the_death_is_detected() -> None:
+def test_restarted_node_can_join_while_its_old_process_is_still_considered_alive() -> None:
     cluster, a, b, c = three()
     c.running = False  # the others have not noticed yet
     again = _start_duplicate(cluster, c)
@@ -634,7 +634,7 @@ def test_restarted_node_replaces_its_old_process_before_the_death_is_detected() 
     assert c.incarnation not in a.links
 
 
-def test_late_frames_of_dead_node_do_not_block_its_restart() -> None:
+def test_delayed_messages_from_a_dead_process_do_not_stop_its_replacement_from_joining() -> None:
     cluster, a, b, c = three()
     c.running = False
     again = _start_duplicate(cluster, c)
@@ -714,7 +714,7 @@ def test_ping_from_non_member_is_ignored() -> None:
     assert len(cluster.frames) == sent
 
 
-def test_delay_before_starting_alone_is_configurable() -> None:
+def test_timeout_for_joining_an_existing_cluster_is_configurable() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     alone = cluster.start("a", "absent")
     cluster.run(900)
@@ -723,7 +723,7 @@ def test_delay_before_starting_alone_is_configurable() -> None:
     assert alone.engine.has_joined
 
 
-def test_stalled_node_reads_pending_replies_before_it_starts_its_own_cluster() -> None:
+def test_blocked_event_loop_does_not_make_a_joining_node_start_a_separate_cluster() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     cluster.start("a")
     cluster.run(1_500)
@@ -754,7 +754,7 @@ def test_node_does_not_suspect_a_member_it_has_recently_seen() -> None:
     }
 
 
-def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> None:
+def test_node_that_shuts_down_while_joining_is_not_declared_dead() -> None:
     cluster, *peers = three()
     brief = cluster.start("brief", "a")
     brief.ask(Leave(0))

@@ -37,7 +37,7 @@ def test_number_of_heartbeats_received_per_interval_is_bounded(members: int, tim
     assert (members - 1) / times <= HEARTBEATS_PER_INTERVAL_COUNT
 
 
-def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
+def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heartbeats() -> None:
     cluster, peers = large_cluster(30)
     assert {len(peer.member_names) for peer in peers} == {30}
     assert {peer.engine.heartbeat_ms for peer in peers} == {2 * LAN.heartbeat_ms}
@@ -51,7 +51,7 @@ def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
     assert {len(peer.events_of(PeerDied)) for peer in peers if peer.running} == {1}
 
 
-def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
+def test_members_of_a_large_cluster_rarely_exchange_identical_task_lists() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     for peer in peers:
         assert {tuple(status.tasks) for status in peer.engine.members(peer.clock_ms)} == {("hello",)}
@@ -80,7 +80,7 @@ def test_each_join_attempt_contacts_twice_as_many_seeds() -> None:
     assert not newcomer.engine.has_joined
 
 
-def test_node_waits_for_an_older_local_node_before_starting_a_cluster() -> None:
+def test_node_waits_to_join_an_older_node_on_the_same_host() -> None:
     """Otherwise slow replies would make many nodes that start together form separate clusters."""
     cluster = Cluster()
     cluster.start("eldest")

@@ -55,7 +55,7 @@ def test_paused_task_accepts_jobs_but_does_not_start_them() -> None:
     assert node.ask(PauseJobs("mail", is_lifted=True)) == ActionResult(False)
 
 
-def test_jobs_paused_by_argument_value_resume_in_their_original_order() -> None:
+def test_pause_rule_with_an_argument_filter_blocks_only_matching_jobs() -> None:
     node = node_with(MAIL)
     seven = params(customer=7)
     assert node.ask(PauseJobs("mail", seven)) == ActionResult(True)
@@ -120,7 +120,7 @@ def test_scheduled_runs_are_skipped_while_the_task_is_paused(spec: TaskSpec) -> 
     assert len(node.starts) == 1
 
 
-def test_paused_broadcast_does_not_start() -> None:
+def test_broadcast_job_does_not_start_while_its_task_is_paused() -> None:
     node = node_with(TaskSpec("sweep", scope="all"))
     node.ask(PauseJobs("sweep"))
     node.enqueue("sweep")
@@ -201,7 +201,7 @@ def test_task_stays_paused_when_members_die() -> None:
     assert cluster.peers["c"].outcomes(jobs) == {"succeeded": 3}
 
 
-def test_member_returning_from_a_partition_does_not_pause_a_resumed_task_again() -> None:
+def test_resumed_task_is_not_paused_again_when_an_isolated_member_reconnects() -> None:
     cluster = form_cluster("a", "b", "c")
     cluster.peers["a"].ask_and_wait(PauseJobs("t"))
     for other in "ab":

@@ -73,7 +73,7 @@ def test_backup_drops_its_replica_and_resynchronizes_after_invalid_entries(
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
 
 
-def test_notice_that_a_shard_moved_to_an_unknown_member_is_ignored() -> None:
+def test_message_that_names_an_unknown_node_as_the_new_primary_is_ignored() -> None:
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
     unknown_shard = ShardId("own", Incarnation(NodeId(b"n" * 16), 1, 0), 1)

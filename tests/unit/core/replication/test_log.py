@@ -49,7 +49,7 @@ def test_jobs_added_in_one_loop_iteration_share_one_log_entry() -> None:
     assert (replica.ready, replica.bytes, replica.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
 
 
-def test_new_jobs_are_not_added_to_a_sealed_entry() -> None:
+def test_jobs_go_into_a_new_log_entry_after_the_previous_entry_is_closed() -> None:
     for journaled in (False, True):
         log = new_log(journaled=journaled)
         put(log)
@@ -74,7 +74,7 @@ def test_jobs_with_different_metadata_get_separate_log_entries() -> None:
     assert log.last_index == len(log.unsent_entries)
 
 
-def test_entries_of_a_batch_are_not_merged() -> None:
+def test_log_entries_of_an_atomic_batch_stay_separate() -> None:
     log = new_log()
     put(log)
     log.append(Put(HEADER, [(next(IDS), b"")], 5, more=True))
@@ -93,7 +93,7 @@ def test_merged_entry_does_not_exceed_the_count_and_size_limits() -> None:
     assert sizes(log.unsent_entries) == [MERGED_MAX_COUNT, 1, 1, 1]
 
 
-def test_entries_are_not_buffered_without_backups() -> None:
+def test_log_keeps_no_entries_for_sending_when_there_are_no_backups() -> None:
     log = new_log(replicated=False)
     put(log)
     put(log)

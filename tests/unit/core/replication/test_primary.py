@@ -67,7 +67,7 @@ def cluster_with_slotless_primary(*names: str, **options: Any) -> tuple[Cluster,
     return cluster, a, b
 
 
-def test_backup_starts_jobs_as_soon_as_it_has_them() -> None:
+def test_backup_node_can_start_jobs_before_the_primary_receives_its_ack() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("t", 3)
     cluster.run(1)
@@ -100,7 +100,7 @@ def test_backup_finishes_the_jobs_if_the_primary_dies_right_after_sending_them()
 
 
 @pytest.mark.parametrize("options", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
-def test_job_waits_for_replication_unless_its_worker_is_the_only_missing_replica(options: dict[str, Any]) -> None:
+def test_job_starts_only_after_the_required_replicas_are_confirmed(options: dict[str, Any]) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", **options)
     jobs = a.put("t")
     cluster.run(1)
@@ -109,7 +109,7 @@ def test_job_waits_for_replication_unless_its_worker_is_the_only_missing_replica
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_job_assigned_before_replication_does_not_overtake_queued_jobs() -> None:
+def test_new_job_does_not_start_before_older_jobs_on_the_backup_node() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b")
     jobs = a.put("t", 4) + a.put("t", 6)  # more jobs than slots
     cluster.run(3)
@@ -126,7 +126,7 @@ def test_at_most_once_job_is_not_assigned_before_it_is_replicated() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_jobs_assigned_before_replication_start_in_priority_order() -> None:
+def test_jobs_enqueued_together_start_in_priority_order_on_the_backup_node() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", slots=1, specs=(TaskSpec("high", priority=5),))
     jobs = [cluster.new_id() for _ in range(2)]
     calls = [Enqueue(task, [(job, NO_PARAMS)]) for task, job in zip(("t", "high"), jobs, strict=True)]
@@ -161,7 +161,7 @@ def test_no_job_starts_while_the_only_backup_is_suspended() -> None:
     assert len(cluster.runs_of(jobs)) == 3
 
 
-def test_job_still_runs_after_accept_timeout() -> None:
+def test_job_can_still_run_after_its_enqueue_call_times_out() -> None:
     cluster = form_cluster("a", "b", limits=Limits(accept_timeout_ms=1_000))
     a, b = cluster.peers.values()
     b.blocked_since_ms = cluster.now_ms  # block its event loop, so that it is lagging but not dead
@@ -196,7 +196,7 @@ def test_slow_backup_is_replaced() -> None:
     assert len(backup_names(a)) == 1  # the surplus backup was removed
 
 
-def test_leaving_member_does_not_replace_a_slow_backup() -> None:
+def test_member_that_is_shutting_down_is_not_chosen_as_a_new_backup() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20_000)
     a = cluster.peers["a"]
     leaver = backup_of(cluster, a)
@@ -464,7 +464,7 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     assert isinstance(a.answer, Accepted)
 
 
-def test_queue_size_limits_never_reject_jobs_that_were_already_accepted() -> None:
+def test_failover_keeps_all_jobs_even_if_they_exceed_the_queue_size_limit() -> None:
     """Replicas, retries, scheduled runs and takeovers may exceed the limits."""
     cluster = form_cluster("a", "b", run_duration_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():

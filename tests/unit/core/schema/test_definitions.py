@@ -41,14 +41,14 @@ def runners(cluster, definition, **params):
 
 
 @pytest.mark.parametrize("caller", [NEW, None], ids=["by task", "by name"])
-def test_only_jobs_that_use_a_new_argument_avoid_workers_with_old_code(caller):
+def test_workers_with_old_code_receive_only_jobs_whose_arguments_they_support(caller):
     cluster = cluster_of(a=OLD, b=NEW)
     assert runners(cluster, caller, to="ann", colour="red") == {"b"}
     assert runners(cluster, caller, to="ann") == {"a", "b"}
     assert not cluster.peers["a"].events_of(TaskMixed)
 
 
-def test_old_jobs_avoid_workers_whose_code_requires_a_new_argument():
+def test_job_is_not_sent_to_a_worker_that_requires_an_additional_argument():
     cluster = cluster_of(a=OLD, b=OLD._replace(digest="2", required=("colour", "to")))
     assert runners(cluster, OLD, to="ann") == {"a"}
 
@@ -59,7 +59,7 @@ def test_job_runs_only_on_workers_with_the_same_or_a_newer_version():
     assert runners(cluster, OLD, to="ann") == {"a", "b"}
 
 
-def test_broadcast_reaches_every_version_that_accepts_it():
+def test_broadcast_runs_on_workers_with_old_and_new_task_versions():
     cluster = cluster_of("all", a=OLD, b=NEW._replace(version=2))
     cluster.peers["a"].ask(
         Enqueue("send", [(cluster.new_id(), encode({"to": "ann"}, "params"))], definition=NEW._replace(version=2).text)
@@ -68,7 +68,7 @@ def test_broadcast_reaches_every_version_that_accepts_it():
     assert [len(peer.runs) for peer in cluster.peers.values()] == [1, 1]
 
 
-def test_job_waits_for_upgraded_workers_if_only_the_enqueuing_node_is_upgraded():
+def test_job_with_a_new_argument_waits_until_a_worker_is_upgraded():
     cluster = cluster_of(a=NEW, b=OLD)
     web = cluster.peers["a"]
     web.do(lambda now_ms: web.engine.set_capacity(0, now_ms))
@@ -83,7 +83,7 @@ def test_job_waits_for_upgraded_workers_if_only_the_enqueuing_node_is_upgraded()
     ("file", "digest", "expected"),
     [("tasks.py", "2", {"a", "b"}), ("jobs.py", "1", {"a", "b"}), ("", "2", {"a", "b"}), ("jobs.py", "2", {"a"})],
 )
-def test_tasks_count_as_different_only_if_both_code_and_file_name_differ(file, digest, expected):
+def test_task_definitions_are_compatible_if_their_code_or_file_name_matches(file, digest, expected):
     cluster = cluster_of(a=OLD, b=OLD._replace(function="other:send", file=file, digest=digest))
     assert runners(cluster, OLD, to="ann") == expected
 
@@ -102,5 +102,5 @@ def test_definition_does_not_depend_on_path_or_line_numbers(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "shop:send", "a\0b\0c\0x", "\0" * 9, "a\0b\0c\0" + "9" * 9_000])
-def test_any_member_accepts_a_job_whose_task_definition_is_unreadable(text):
+def test_unparsable_task_definition_is_treated_as_compatible(text):
     assert OLD.accepts(parse_definition(text))

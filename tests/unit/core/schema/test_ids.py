@@ -29,7 +29,7 @@ def test_id_source_makes_increasing_unique_ids() -> None:
     assert all(job < 1 << 128 for job in ids)
 
 
-def test_id_source_uses_only_64_bits_of_its_origin() -> None:
+def test_id_generator_uses_only_the_low_64_bits_of_its_seed() -> None:
     assert IdSource((1 << 64) + 5).take() == IdSource(5).take()
 
 
@@ -59,7 +59,7 @@ def test_derived_ids_differ_for_different_inputs() -> None:
     assert len(set(ids)) == len(ids)
 
 
-def test_custom_ids_differ_when_task_name_and_key_are_split_differently() -> None:
+def test_custom_id_depends_on_the_boundary_between_task_name_and_key() -> None:
     assert keyed_id("ab", "c") != keyed_id("a", "bc")
 
 

@@ -39,7 +39,7 @@ def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Count
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
-def test_fast_path_behaves_like_the_full_path(names, disks, monkeypatch):
+def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, disks, monkeypatch):
     fast_path_result = run_workload(*names, disks=disks)
     monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
     assert run_workload(*names, disks=disks) == fast_path_result
@@ -47,7 +47,7 @@ def test_fast_path_behaves_like_the_full_path(names, disks, monkeypatch):
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
-def test_routine_jobs_and_heartbeats_do_not_run_the_failover_code(names, disks, monkeypatch):
+def test_failover_code_does_not_run_during_normal_job_processing(names, disks, monkeypatch):
     cluster = form_cluster(*names, disks=disks)
     first, last = cluster.peers["a"], cluster.peers[names[-1]]
     first.put("t")  # The first job sets the requested number of backups.

@@ -97,7 +97,7 @@ def test_unknown_shard_name_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(("priority", "count"), [(0, 1), (-(2**63), 0)])
-def test_primary_adds_an_unknown_job_that_a_worker_reports_only_if_it_is_valid(priority: int, count: int) -> None:
+def test_primary_validates_an_unknown_job_reported_by_a_worker(priority: int, count: int) -> None:
     """Otherwise the primary would replicate the invalid job, and its backups would report it as misbehaving."""
     primary, worker = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
     log = ShardLog(Shard("own", primary, 1, Limits()))

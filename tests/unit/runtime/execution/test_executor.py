@@ -153,7 +153,7 @@ def test_job_that_returns_none_reuses_a_constant_outcome_object() -> None:
     assert outcome_of(nothing).outcome is SUCCEEDED
 
 
-def test_any_awaitable_is_awaited() -> None:
+def test_future_returned_by_a_task_function_is_awaited() -> None:
     def call(params: dict[str, Any]) -> Awaitable[str]:
         return asyncio.ensure_future(asyncio.sleep(0, "late"))
 
@@ -194,7 +194,7 @@ def test_backoff_is_capped_and_jittered() -> None:
         (Discard("never"), 1, Disposition.DEAD, Status.DISCARDED, 0),
     ],
 )
-def test_retry_snooze_and_discard_exceptions_decide_what_happens_to_the_job(
+def test_job_can_raise_an_exception_to_be_retried_postponed_or_discarded(
     signal: Exception, tries: int, disposition: Disposition, status: Status, delay_ms: int
 ) -> None:
     backoff = Backoff(first_ms=250, jitter=0)
@@ -311,7 +311,7 @@ def test_job_of_a_removed_task_becomes_a_dead_letter() -> None:
     asyncio.run(scenario())
 
 
-def test_keyboard_interrupt_propagates_and_the_job_is_reported() -> None:
+def test_keyboard_interrupt_fails_the_job_and_is_raised_again() -> None:
     finished: list[RunReport] = []
 
     async def scenario() -> None:
@@ -382,7 +382,7 @@ def test_executor_without_workers_has_no_capacity() -> None:
     asyncio.run(scenario())
 
 
-def test_executor_wakes_the_node_only_once_until_its_reports_are_collected() -> None:
+def test_executor_notifies_the_node_once_per_batch_of_finished_jobs() -> None:
     async def scenario() -> None:
         woken: list[None] = []
         executor = Executor(
@@ -428,7 +428,7 @@ def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_are_prefetched_only_while_they_are_short() -> None:
+def test_executor_stops_prefetching_when_a_job_runs_for_a_long_time() -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         async with Harness(task("it", nothing), task("stay", blocking.block), workers=2) as harness:
@@ -530,7 +530,7 @@ def test_current_job_is_available_in_subtasks_but_not_outside_jobs() -> None:
         current()
 
 
-def test_executor_reports_a_job_as_current_only_while_the_job_is_executing_code() -> None:
+def test_executor_has_no_current_job_while_the_job_is_suspended() -> None:
     async def scenario() -> None:
         seen: list[str | None] = []
         gate = asyncio.Event()
@@ -653,7 +653,7 @@ def test_cancelled_queued_job_never_starts() -> None:
 
 
 @pytest.mark.parametrize("suspends", [True, False])
-def test_job_cancelling_its_own_task_affects_no_other_job(suspends: bool) -> None:
+def test_job_that_cancels_its_own_asyncio_task_does_not_affect_other_jobs(suspends: bool) -> None:
     async def scenario() -> None:
         async def call(params: dict[str, Any]) -> None:
             worker = asyncio.current_task()
@@ -759,7 +759,7 @@ def test_job_can_wait_for_several_jobs_at_once() -> None:
     asyncio.run(scenario())
 
 
-def test_resuming_job_gets_a_slot_before_new_jobs() -> None:
+def test_job_that_has_finished_waiting_continues_before_new_jobs_start() -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         wait_over = asyncio.Event()
@@ -820,7 +820,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
 
 
 @pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
-def test_job_must_regain_a_slot_after_its_wait_times_out(phase: str) -> None:
+def test_job_whose_wait_times_out_continues_only_when_a_worker_is_free(phase: str) -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         gave_up = asyncio.Event()
@@ -853,7 +853,7 @@ def test_job_must_regain_a_slot_after_its_wait_times_out(phase: str) -> None:
 
 @pytest.mark.parametrize("phase", ["while it waits", "while it resumes"])
 @pytest.mark.parametrize("stop_method", ["cancel", "timeout"])
-def test_waiting_job_can_be_stopped_without_a_slot(stop_method: str, phase: str) -> None:
+def test_suspended_job_can_be_stopped_while_all_workers_are_busy(stop_method: str, phase: str) -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         wait_over = asyncio.Event()
@@ -910,7 +910,7 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_waiting_outside_a_job_does_not_change_the_capacity() -> None:
+def test_executor_capacity_is_unchanged_when_code_outside_a_job_waits() -> None:
     async def scenario() -> None:
         async with Harness() as harness, harness.executor.waiting():
             assert harness.executor.capacity() == 2

@@ -18,7 +18,7 @@ import zhero
         ("eventlet.patcher", "is_monkey_patched", "thread"),
     ],
 )
-def test_node_refuses_to_start_with_patched_threads(
+def test_node_refuses_to_start_if_threads_are_replaced_by_greenlets(
     module: str, check_name: str, patched: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{check_name: patched.__eq__}))

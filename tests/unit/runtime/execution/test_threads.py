@@ -114,7 +114,7 @@ def test_function_runs_in_pool_thread_with_job_context() -> None:
     asyncio.run(scenario())
 
 
-def test_awaitable_returned_by_a_thread_runs_on_the_loop_with_its_context() -> None:
+def test_coroutine_returned_by_a_sync_function_keeps_the_context_variables() -> None:
     """A plain decorator around a coroutine function returns such an awaitable."""
 
     async def inner(x: int) -> list[Any]:
@@ -144,7 +144,7 @@ def test_awaitable_returned_by_a_thread_runs_on_the_loop_with_its_context() -> N
     asyncio.run(scenario())
 
 
-def test_returned_awaitable_can_be_cancelled() -> None:
+def test_coroutine_returned_by_a_sync_function_can_be_cancelled() -> None:
     gate = threading.Event()
     inside: list[str] = []
 
@@ -280,7 +280,7 @@ def test_timed_out_thread_is_abandoned_and_replaced(
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_outcome_of_a_cancelled_thread_job_depends_on_how_it_ends(fails: bool) -> None:
+def test_thread_job_that_returns_normally_succeeds_despite_a_cancel_request(fails: bool) -> None:
     def polls(params: dict[str, Any]) -> str:
         context = current()
         while not context.cancelled:
@@ -386,7 +386,7 @@ def test_closing_the_executor_unblocks_a_thread_that_waits_for_a_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_thread_can_resume_without_the_event_loop_after_the_executor_closes() -> None:
+def test_waiting_thread_does_not_hang_after_the_executor_is_closed() -> None:
     gate, waiting, finished = threading.Event(), threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:

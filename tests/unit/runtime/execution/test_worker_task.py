@@ -72,7 +72,7 @@ def test_state_attached_to_the_asyncio_task_is_hidden_from_the_next_job(trace: s
     assert seen_by_next_job is None
 
 
-def test_task_done_callback_runs_when_the_job_finishes() -> None:
+def test_callback_added_to_the_asyncio_task_runs_when_the_job_finishes() -> None:
     async def calls(params: dict[str, Any]) -> None:
         current_task().add_done_callback(lambda _: finished.append("closed"))
 
@@ -98,7 +98,7 @@ def test_asyncio_task_name_identifies_the_job() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_that_attach_no_state_share_one_asyncio_task(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asyncio_task_is_reused_if_jobs_do_not_modify_it(monkeypatch: pytest.MonkeyPatch) -> None:
     created: list[str] = []
 
     class Counted(WorkerTask):

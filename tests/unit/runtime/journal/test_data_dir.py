@@ -42,7 +42,7 @@ def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     assert set(found.values()) == {0o600}
 
 
-def test_readable_journal_is_made_private(tmp_path: Path) -> None:
+def test_opening_a_world_readable_journal_restricts_its_permissions(tmp_path: Path) -> None:
     Journal(tmp_path, "shop", "process", 1).close()
     (tmp_path / DATABASE_FILE).chmod(0o644)
     journal = Journal(tmp_path, "shop", "process", 2)
@@ -162,7 +162,7 @@ def test_directory_created_on_full_disk_is_usable_later(tmp_path: Path, monkeypa
     DataDir(tmp_path).close()
 
 
-def test_path_under_a_file_is_refused(tmp_path: Path) -> None:
+def test_data_directory_is_refused_if_its_parent_is_a_regular_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DataDirInvalid, match="can't use"):
         DataDir(tmp_path / "file" / "data")

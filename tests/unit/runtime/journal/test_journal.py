@@ -476,7 +476,7 @@ OLD_DELAYED = {
 }
 
 
-def test_every_older_version_has_a_golden_journal() -> None:
+def test_every_older_format_version_has_a_sample_journal_file() -> None:
     assert [file.stem for file in OLD] == [f"journal_{version}" for version in range(1, VERSION)]
 
 
@@ -587,7 +587,7 @@ def write_sample_journal(folder: Path, count: int = 20_000) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
+def test_single_bit_corruption_is_reported_unless_all_jobs_are_intact(tmp_path: Path, seed: int) -> None:
     node = write_sample_journal(tmp_path)
     rng = random.Random(seed)
     file = tmp_path / DATABASE_FILE
@@ -606,7 +606,7 @@ def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("gone", [True, False])
-def test_jobs_whose_header_is_lost_are_not_restored_under_another_task(tmp_path: Path, gone: bool) -> None:
+def test_jobs_with_missing_or_corrupt_metadata_are_not_restored(tmp_path: Path, gone: bool) -> None:
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
         puts = [
@@ -629,7 +629,7 @@ def test_jobs_whose_header_is_lost_are_not_restored_under_another_task(tmp_path:
         assert all(item.params == item.task.encode() for item in infos)
 
 
-def test_empty_database_counts_as_damaged_only_if_the_wal_has_data(tmp_path: Path) -> None:
+def test_empty_database_is_reported_as_damaged_if_the_write_ahead_log_has_data(tmp_path: Path) -> None:
     (tmp_path / DATABASE_FILE).touch()
     with opened(tmp_path) as recorder:
         assert recorder.journal.damage == []
@@ -667,7 +667,7 @@ def copy_as_if_killed(folder: Path, into: Path) -> None:
         copy_files(folder, into)
 
 
-def test_torn_wal_tail_loses_only_the_last_write(tmp_path: Path) -> None:
+def test_truncated_write_ahead_log_loses_only_the_last_write(tmp_path: Path) -> None:
     copy_as_if_killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     with wal.open("r+b") as file:
@@ -733,7 +733,7 @@ def damage_wal(folder: Path) -> None:
     wal.write_bytes(data[:middle] + bytes(4096) + data[middle + 4096 :])
 
 
-def test_lost_wal_page_counts_as_damage_unless_the_host_rebooted(
+def test_damaged_write_ahead_log_is_reported_after_a_process_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     simulate_boot(monkeypatch, tmp_path, "first")
@@ -744,7 +744,7 @@ def test_lost_wal_page_counts_as_damage_unless_the_host_rebooted(
 
 
 @pytest.mark.parametrize("offset", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
-def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, offset: int) -> None:
+def test_corruption_in_the_middle_of_the_write_ahead_log_is_detected(tmp_path: Path, offset: int) -> None:
     copy_as_if_killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE_FILE + "-wal")
     assert find_wal_damage(wal) == []
@@ -855,7 +855,7 @@ def test_journal_uses_its_reserved_space_to_open_on_a_full_disk(
         assert recorder.journal.contents.segments
 
 
-def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
+def test_file_that_reserves_disk_space_is_reused_after_a_restart(tmp_path: Path) -> None:
     """Otherwise every start would write 4 MiB."""
     reserve = tmp_path / "reserve"
     with opened(tmp_path):
@@ -870,7 +870,9 @@ def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
         assert any(reserve.read_bytes())
 
 
-def test_directory_entries_of_new_journal_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_creating_a_journal_calls_fsync_on_its_parent_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise a power failure could lose the file or its directory."""
     folder = tmp_path / "a" / "b"
     synced: list[tuple[int, list[str]]] = []
@@ -982,7 +984,7 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
         assert recorder.faults == [fault]
 
 
-def test_idle_journal_notices_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_journal_detects_when_the_disk_is_no_longer_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = JournaledPrimary()
     space_checks = threading.Semaphore(0)
     has_free_space = threading.Event()
@@ -1037,7 +1039,9 @@ def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: 
         assert recorder.journal.contents.segments == []
 
 
-def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsync_error_during_a_sqlite_checkpoint_stops_the_journal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At level "process" this is the only sync, and an automatic checkpoint would hide the error."""
     is_bad = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_IOERR_FSYNC", is_bad.is_set)
@@ -1054,7 +1058,7 @@ def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypa
     assert recorder.faults == [DiskFault.FAILED]
 
 
-def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sqlite_checkpoint_is_retried_after_a_disk_full_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     is_full = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_FULL", is_full.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
@@ -1075,7 +1079,7 @@ def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pyt
         assert recorder.faults == [DiskFault.FULL]
 
 
-def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_of_the_write_ahead_log_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 50)
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:

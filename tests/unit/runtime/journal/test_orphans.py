@@ -49,7 +49,7 @@ def files(folder: Path) -> dict[str, bytes]:
         (0, 0, JournalSummary(0), (False, False)),
     ],
 )
-def test_summary_counts_own_jobs_and_replicas(
+def test_journal_summary_shows_the_job_count_and_the_nodes_whose_replicas_it_holds(
     tmp_path: Path, own: int, copied: int, found: JournalSummary, is_needed: tuple[bool, bool]
 ) -> None:
     writes = writes_of(A, shard_with_jobs(A, 1, own), shard_with_jobs(B, 10, copied))
@@ -89,7 +89,7 @@ def test_data_directory_can_be_reused_after_its_journal_is_removed(tmp_path: Pat
     locked.close()
 
 
-def test_interrupted_removal_leaves_no_journal(tmp_path: Path) -> None:
+def test_partly_deleted_journal_is_opened_as_an_empty_journal(tmp_path: Path) -> None:
     journal = write_journal(tmp_path / "held", writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2)))
     killed = tmp_path / "killed"
     shutil.copytree(tmp_path / "held", killed)

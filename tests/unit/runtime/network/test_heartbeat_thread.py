@@ -54,7 +54,7 @@ def block_until_noticed(lines: LogRecorder) -> None:
 
 
 @pytest.mark.parametrize(("running", "expected_text"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
-def test_log_names_the_job_that_blocks_the_loop_and_reports_the_recovery(
+def test_log_names_the_job_that_blocks_the_event_loop(
     lines: LogRecorder, running: str | None, expected_text: str
 ) -> None:
     async def scenario() -> None:
@@ -171,7 +171,7 @@ def spin(until: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("block", [sleep_long, spin])
-def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
+def test_heartbeats_are_still_sent_while_the_event_loop_is_blocked(
     block: Callable[[Callable[[], bool]], None],
 ) -> None:
     async def scenario() -> None:
@@ -217,7 +217,7 @@ def test_no_heartbeat_is_published_before_the_node_state_is_set() -> None:
     asyncio.run(scenario())
 
 
-def test_urgent_state_changes_are_published_promptly_but_rate_limited() -> None:
+def test_urgent_state_changes_trigger_heartbeats_at_a_limited_rate() -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
 
@@ -240,7 +240,7 @@ def test_urgent_state_changes_are_published_promptly_but_rate_limited() -> None:
     asyncio.run(scenario())
 
 
-def test_heartbeats_stop_while_loop_is_stuck(lines: LogRecorder) -> None:
+def test_heartbeats_stop_if_the_event_loop_is_blocked_for_too_long(lines: LogRecorder) -> None:
     async def scenario() -> None:
         with publishing(stuck_after_ms=300) as (thread, subscriber):
             thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 20, is_urgent=True)

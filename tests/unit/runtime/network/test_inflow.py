@@ -97,7 +97,7 @@ def test_byte_limit_is_higher_while_the_event_loop_is_busy(pair: Pair) -> None:
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_unfinished_message_is_detected_even_if_the_socket_is_never_empty(pair: Pair) -> None:
+def test_connection_that_keeps_sending_an_incomplete_message_is_closed(pair: Pair) -> None:
     tracker = Inflow()
     tracker.add_connection(pair.near.fileno())
     assert send_and_check(tracker, pair, 2, emptied=False) == []
@@ -106,7 +106,7 @@ def test_unfinished_message_is_detected_even_if_the_socket_is_never_empty(pair: 
     assert send_and_check(tracker, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_connection_below_its_own_byte_limit_is_closed_when_the_total_limit_is_exceeded(
+def test_connection_is_closed_when_incomplete_messages_exceed_the_total_byte_limit(
     monkeypatch: pytest.MonkeyPatch, pair: Pair
 ) -> None:
     monkeypatch.setattr(inflow, "UNFINISHED_TOTAL_MAX_BYTES", 6_000)
@@ -131,7 +131,7 @@ def test_subscriber_is_disconnected_when_it_exceeds_the_total_byte_limit(pair: P
     assert send_and_check(tracker, pair, 1) == ["127.0.0.1"]
 
 
-def test_descriptor_reused_for_another_file_is_not_closed(pair: Pair) -> None:
+def test_enforcing_byte_limits_does_not_close_unrelated_file_descriptors(pair: Pair) -> None:
     tracker = Inflow(max_bytes=1)
     other, same_port_tracker = Pair(), Inflow(max_bytes=1)
     end, beginning = os.pipe()

@@ -96,7 +96,7 @@ async def open_network(number: int, **overrides: Any) -> AsyncIterator[OpenNetwo
             gate_thread.join()
 
 
-def test_runtime_dir_is_optional_only_with_seeds_and_secret() -> None:
+def test_node_with_seed_addresses_and_a_secret_needs_no_runtime_directory() -> None:
     """This is the situation in a container with a read-only file system."""
 
     async def main() -> None:
@@ -142,7 +142,7 @@ def test_another_local_node_takes_over_the_shared_port_when_the_listening_node_s
     asyncio.run(main())
 
 
-def test_port_is_not_shared_if_advertised_or_held_by_another_program() -> None:
+def test_binding_fails_if_the_port_is_in_use_and_cannot_be_shared() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as occupied, pytest.raises(BindFailed):
             async with open_network(1, bind=f"tcp://127.0.0.1:{occupied.getsockname()[1]}"):
@@ -229,7 +229,7 @@ def test_network_executes_every_kind_of_command_from_the_engine() -> None:
     asyncio.run(main())
 
 
-def test_member_is_reached_once_its_host_name_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_host_name_lookup_is_retried_until_the_member_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         known: dict[str, str] = {}
         lookups: list[str] = []
@@ -273,7 +273,7 @@ def test_name_resolution_stops_when_member_is_disconnected(monkeypatch: pytest.M
     asyncio.run(main())
 
 
-def test_closed_network_ignores_effects_and_leaves_no_tasks() -> None:
+def test_closed_network_ignores_commands_and_leaves_no_asyncio_tasks_running() -> None:
     async def main() -> None:
         async with open_network(1) as one, open_network(2) as two:
             pass

@@ -182,7 +182,7 @@ def test_send_to_endpoint_reaches_unknown_node() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/net/tcp")
-def test_temporary_connection_is_reused_for_new_member() -> None:
+def test_existing_connection_to_a_node_is_reused_when_it_becomes_a_member() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(0)))
@@ -211,7 +211,7 @@ def test_number_of_temporary_connections_is_limited() -> None:
     run(main)
 
 
-def test_reply_reaches_a_client_and_frames_for_unknown_receivers_are_counted() -> None:
+def test_transport_can_reply_to_a_client_that_is_not_a_member() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, client = keep(Endpoint(1)), keep(RawSocket(zmq.DEALER))
         client.socket.connect(one.inbox)
@@ -225,7 +225,7 @@ def test_reply_reaches_a_client_and_frames_for_unknown_receivers_are_counted() -
     run(main)
 
 
-def test_oversized_frame_is_split_and_oversized_message_dropped() -> None:
+def test_oversized_frame_is_split_into_smaller_frames() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
         one.transport.connect(two.member)
@@ -335,7 +335,7 @@ def test_invalid_frame_is_counted_and_next_frame_is_delivered(parts: list[bytes]
     run(main)
 
 
-def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
+def test_connection_is_reported_as_rejected_only_after_two_failed_handshakes() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, writers = keep(Endpoint(1)), list[asyncio.StreamWriter]()
         async with await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0) as server:
@@ -469,7 +469,7 @@ def test_other_messages_on_the_heartbeat_socket_are_counted_and_dropped(parts: l
     run(main)
 
 
-def test_lost_connection_is_reported_for_every_incarnation_that_uses_the_same_endpoint() -> None:
+def test_closed_connection_is_reported_for_every_member_with_that_address() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Endpoint(1)), keep(Endpoint(2)), keep(Endpoint(3))
         again = MemberInfo(incarnation(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
@@ -488,7 +488,9 @@ def test_lost_connection_is_reported_for_every_incarnation_that_uses_the_same_en
     run(main)
 
 
-def test_batched_heartbeats_are_delivered_before_connection_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffered_heartbeats_are_delivered_before_a_closed_connection_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 1000.0)
         one = keep(Endpoint(1))
@@ -530,7 +532,7 @@ def test_only_latest_queued_heartbeat_per_member_is_delivered() -> None:
     run(main)
 
 
-def test_heartbeats_are_delivered_both_during_and_after_the_batching_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_that_arrive_at_irregular_intervals_are_all_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 0.01)
         one, two = keep(Endpoint(1)), keep(Endpoint(2))
@@ -560,7 +562,7 @@ def test_two_incarnations_at_the_same_endpoint_are_disconnected_independently() 
     run(main)
 
 
-def test_last_of_repeated_connection_losses_is_always_reported() -> None:
+def test_last_disconnection_is_reported_when_a_peer_disconnects_repeatedly() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Endpoint(1))
         inbox, port = ANY_PORT.replace(":0", ":1"), 0

@@ -46,7 +46,7 @@ def send_to_unknown_peer(watched):
 
 
 @pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_unknown_peer])
-def test_message_is_read_even_if_a_socket_call_consumed_its_notification(call):
+def test_incoming_message_is_read_even_if_another_socket_operation_clears_the_readable_flag(call):
     async def scenario():
         received = []
         with connected(received.append) as (watched, sender):
