@@ -484,8 +484,8 @@ class Handoffs:
         local = self._member_list.local.incarnation
         delayed_ids = [
             moved_id
-            for moved_id, into in self._assignments.moves.destinations.items()
-            if moved_id.name == "delayed" and into.primary == local
+            for moved_id in self._assignments.moves.destinations
+            if moved_id.name == "delayed" and latest(moved_id).primary == local
         ]
         delayed_log = self._shards.delayed
         if delayed_log is not None and delayed_log.is_frozen:
@@ -501,14 +501,10 @@ class Handoffs:
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
         latest = self._assignments.moves.resolve(shard_id)
-        awaits_takeover = latest.name == "own" and latest != shard_id and self._takeover.awaits_takeover(latest)
-        if (
-            shard_id in (own, into)
-            or not (awaits_takeover or latest == own)
-            or self._assignments.moves.resolve(into) == own
-        ):
+        is_pending = latest.name == "own" and latest != shard_id and self._will_be_local(latest)
+        if shard_id in (own, into) or not (is_pending or latest == own) or self._assignments.moves.resolve(into) == own:
             return False
-        if not awaits_takeover and self._member_list.local.incarnation > into.primary:
+        if not is_pending and self._member_list.local.incarnation > into.primary:
             # the other node has the lower incarnation, so it must hand off
             self._outbox.send_reliable(sender, ShardMoved(shard_id, own))
         elif shard_id not in self._duplicates:
@@ -516,6 +512,12 @@ class Handoffs:
             if len(self._duplicates) > DUPLICATES_MAX_COUNT:
                 del self._duplicates[next(iter(self._duplicates))]
         return True
+
+    def _will_be_local(self, shard_id: ShardId) -> bool:
+        """Return whether this node is about to take over the shard, or to resume its recovered shard under that id."""
+        local = self._member_list.local.incarnation
+        is_recovering = self._shards.own.primary.boot != local.boot
+        return (is_recovering and shard_id.primary == local) or self._takeover.awaits_takeover(shard_id)
 
     def _resolve_duplicates(self, now_ms: int) -> None:
         """Remove the duplicate jobs that exist because this node and another node have both taken over the same shard.
@@ -528,8 +530,8 @@ class Handoffs:
                 self._assignments.moves.resolve(duplicate.other_shard),
                 self._assignments.moves.resolve(shard_id),
             )
-            if self._takeover.awaits_takeover(latest):
-                continue  # the duplicate is part of a shard that this node is about to import
+            if self._will_be_local(latest):
+                continue
             if latest != own.id or into == own.id:
                 del self._duplicates[shard_id]
             elif into.primary in self._member_list and self._member_list.local.incarnation > into.primary:

@@ -161,18 +161,20 @@ class Ownership:
         shard_id = message.shard_id
         if shard_id.primary != sender or shard_id.name != "delayed":
             return
+        local_log = self._shards.delayed
+        is_outranked = (
+            local_log is not None
+            and local_log.primary == self._member_list.local.incarnation
+            and self._outranks(local_log.id, shard_id)
+        )
+        # Reply even if the announced shard has moved. The sender may not know that, and would remain a second leader.
+        if local_log is not None and is_outranked:
+            self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
         if shard_id in self._moved:
             return  # sent before a handoff; messages from different members arrive in any order
         self._announced[sender] = shard_id
         self._max_term = max(self._max_term, shard_id.term)
-        local_log = self._shards.delayed
-        if (
-            local_log is not None
-            and local_log.primary == self._member_list.local.incarnation
-            and self._outranks(local_log.id, shard_id)
-        ):
-            self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
-        elif (
+        if not is_outranked and (
             self._delayed_shard_id is None
             or self._delayed_shard_id.primary not in self._member_list
             or not self._outranks(self._delayed_shard_id, shard_id)

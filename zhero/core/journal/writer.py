@@ -162,8 +162,11 @@ class JournalWriter:
         for log, name in logs:
             segment = self._segments.get(id(log)) or self._create_segment(log, name, ops)
             if segment.name != name:
+                # Another node may have taken over the shard under its former id. After a restart, this node can detect
+                # that duplicate only if the journal still has the former id.
+                segment.imported[segment.name] = None
                 segment.name = name
-                ops.append(RenameSegment(segment.number, name))
+                ops.append(RenameSegment(segment.number, name, list(segment.imported)[-IMPORTED_MAX_COUNT:]))
             last_index: int | None = None
             if self._is_late and self._catch_up_ticket is None:
                 self._track_only(segment, log)

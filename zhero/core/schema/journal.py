@@ -60,10 +60,15 @@ class CreateSegment:
 
 @dataclass(slots=True)
 class RenameSegment:
-    """A journal operation: change the id of a stored shard. `segment` identifies the shard's part of the journal."""
+    """A journal operation: change the id of a stored shard. `segment` identifies the shard's part of the journal.
+
+    Attributes:
+        imported: The ids of the shards that are now part of this shard, including its own former ids.
+    """
 
     segment: int
     shard_id: ShardId
+    imported: list[ShardId] = field(default_factory=list[ShardId])
 
 
 @dataclass(slots=True)

@@ -276,7 +276,9 @@ class Tables:
             # Clear the segment first: an incomplete replica is ignored on opening, so its segment can be reused.
             return [*self._clear(step.segment), self.segment_op(step.segment)]
         assert isinstance(step, RenameSegment)
-        self._segment_rows[step.segment] = replace(self._segment_rows[step.segment], shard_id=step.shard_id)
+        self._segment_rows[step.segment] = replace(
+            self._segment_rows[step.segment], shard_id=step.shard_id, taken=step.imported
+        )
         return [self.segment_op(step.segment)]
 
     def _clear(self, segment: int) -> list[Op]:

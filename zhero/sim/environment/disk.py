@@ -179,7 +179,8 @@ class SimDisk:
         elif isinstance(step, DeleteSegment):
             del self._segments[step.segment]
         elif isinstance(step, RenameSegment):
-            self._segments[step.segment].head.shard_id = step.shard_id
+            head = self._segments[step.segment].head
+            head.shard_id, head.imported = step.shard_id, list(step.imported)
         elif isinstance(step, AppendToSegment):
             self._segments[step.segment].head.entries.extend(step.entries)
         else:

@@ -94,10 +94,12 @@ def test_job_cancelled_during_a_node_outage_does_not_run_after_the_nodes_reconne
     assert backup.ask_and_wait(CancelJob(cancelled)) == ActionResult(True)
     cluster.run(TOMBSTONES_EXPIRED_MS)
     cluster.kill(backup.name)
-    stale = prepared(cluster.restart(old.name))
-    cluster.until(lambda: stale.is_owner, 30_000)
+    for _ in range(3):  # Each restart raises the term, so that the node with the old state stays the leader.
+        stale = prepared(cluster.restart(old.name))
+        cluster.run(6_000)
     prepared(cluster.restart(backup.name, old.name))
     cluster.run(100_000)
+    assert stale.is_owner
     assert [item.run.job for item in cluster.runs_of([cancelled, wanted])] == [wanted]
 
 
@@ -156,3 +158,44 @@ def test_history_of_merged_logs_drops_its_oldest_entry_when_full(monkeypatch: py
     history.absorb([(1, 10), (2, 20)])
     history.absorb([(2, 5), (3, 30)])
     assert history.known == {2: 20, 3: 30}
+
+
+def test_stopped_leader_steps_down_after_all_other_nodes_were_replaced() -> None:
+    cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS)
+    old, *others = owner_first(cluster)
+    jobs = old.put("mail", 3, 5_000)
+    cluster.run(100)
+    old.stopped = True
+    cluster.run(20_000)
+    first = replace_node(cluster, others[0], "x")
+    last = replace_node(cluster, others[1], "y")
+    old.stopped = False
+    for peer in (first, last):
+        peer.do(lambda now_ms, peer=peer: peer.engine.set_seeds([old.engine.me.endpoint], now_ms))
+    cluster.run(20_000)
+    assert len({peer.engine.owner for peer in (old, first, last)}) == 1
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_two_copies_of_a_shard_merge_after_its_old_primary_restarted_twice() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS, slots=0)
+    jobs = cluster.peers["a"].put("mail", 5)
+    cluster.run(100)
+    cluster.kill("a")
+    cluster.run(2_000)
+    cluster.kill("b")
+
+    def restart_without_workers(name: str, *seeds: str) -> Peer:
+        peer = cluster.restart(name, *seeds)
+        peer.do(lambda now_ms: peer.engine.set_capacity(0, now_ms))
+        prepared(peer)
+        cluster.run(10_000)
+        return peer
+
+    restart_without_workers("a")
+    cluster.kill("a")
+    peers = restart_without_workers("b"), restart_without_workers("a", "b")
+    for peer in peers:
+        peer.do(lambda now_ms, peer=peer: peer.engine.set_capacity(4, now_ms))
+    cluster.run(5_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
