@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -40,6 +41,20 @@ def replace_node(cluster: Cluster, old: Peer, name: str) -> Peer:
     cluster.kill(old.name)
     cluster.run(3_000)
     return new
+
+
+def restart_without_workers(cluster: Cluster, name: str, *seeds: str) -> Peer:
+    """Restart a node that runs no jobs, and give it time to recover."""
+    peer = prepared(cluster.restart(name, *seeds))
+    peer.do(partial(peer.engine.set_capacity, 0))
+    cluster.run(10_000)
+    return peer
+
+
+def start_workers(cluster: Cluster, *peers: Peer) -> None:
+    for peer in peers:
+        peer.do(partial(peer.engine.set_capacity, 4))
+    cluster.run(5_000)
 
 
 def live_jobs(*peers: Peer) -> int:
@@ -184,18 +199,22 @@ def test_two_copies_of_a_shard_merge_after_its_old_primary_restarted_twice() -> 
     cluster.kill("a")
     cluster.run(2_000)
     cluster.kill("b")
-
-    def restart_without_workers(name: str, *seeds: str) -> Peer:
-        peer = cluster.restart(name, *seeds)
-        peer.do(lambda now_ms: peer.engine.set_capacity(0, now_ms))
-        prepared(peer)
-        cluster.run(10_000)
-        return peer
-
-    restart_without_workers("a")
+    restart_without_workers(cluster, "a")
     cluster.kill("a")
-    peers = restart_without_workers("b"), restart_without_workers("a", "b")
-    for peer in peers:
-        peer.do(lambda now_ms, peer=peer: peer.engine.set_capacity(4, now_ms))
-    cluster.run(5_000)
+    start_workers(cluster, restart_without_workers(cluster, "b"), restart_without_workers(cluster, "a", "b"))
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+@pytest.mark.xfail(reason="only one of two duplicates is merged: see docs/internals/faults.md", strict=True)
+def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
+    cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS, slots=0)
+    jobs = [job for peer in cluster.peers.values() for job in peer.put("mail", 2)]
+    cluster.run(100)
+    cluster.kill("a")
+    cluster.run(2_000)
+    cluster.peers["b"].running = cluster.peers["c"].running = False
+    restart_without_workers(cluster, "a")
+    cluster.kill("a")
+    peers = [restart_without_workers(cluster, *names) for names in ("b", "cb", "abc")]
+    start_workers(cluster, *peers)
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
