@@ -43,11 +43,11 @@ def replace_node(cluster: Cluster, old: Peer, name: str) -> Peer:
     return new
 
 
-def restart_without_workers(cluster: Cluster, name: str, *seeds: str) -> Peer:
+def restart_without_workers(cluster: Cluster, name: str, *seeds: str, wait_ms: int = 10_000) -> Peer:
     """Restart a node that runs no jobs, and give it time to recover."""
     peer = prepared(cluster.restart(name, *seeds))
     peer.do(partial(peer.engine.set_capacity, 0))
-    cluster.run(10_000)
+    cluster.run(wait_ms)
     return peer
 
 
@@ -215,6 +215,7 @@ def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
     cluster.peers["b"].running = cluster.peers["c"].running = False
     restart_without_workers(cluster, "a")
     cluster.kill("a")
-    peers = [restart_without_workers(cluster, *names) for names in ("b", "cb", "abc")]
-    start_workers(cluster, *peers)
+    b = restart_without_workers(cluster, "b", wait_ms=500)
+    c = restart_without_workers(cluster, "c", "b")
+    start_workers(cluster, b, c, restart_without_workers(cluster, "a", "b", "c"))
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
