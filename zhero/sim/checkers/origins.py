@@ -21,6 +21,7 @@ class OriginChecker:
 
     def __init__(self) -> None:
         self._unfinished: dict[JobId, list[int]] = {}  # A repeated enqueue call can give a job several origins.
+        self._finished: set[JobId] = set()
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record which jobs a simulation step enqueued or finished. If it merged or recovered a shard, check the node.
@@ -33,11 +34,13 @@ class OriginChecker:
         for name, entry in step.entries:
             if isinstance(entry, Put):
                 origins = shards[name].lineage.origins if name in shards else {}
-                for job in (job for job, _ in entry.jobs if job in origins):
+                # A repeated enqueue call can add a job that has already finished elsewhere. A merge must drop that copy.
+                for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
                     self._unfinished.setdefault(job, []).append(origins[job])
             elif isinstance(entry, Done | DeadLettered):
                 for job in entry.jobs if isinstance(entry, Done) else (entry.job,):
                     self._unfinished.pop(job, None)
+                    self._finished.add(job)
             elif isinstance(entry, Imported | Moved | PrimaryRejoined):
                 must_check = True
         for name, shard in shards.items() if must_check else ():
