@@ -34,7 +34,7 @@ class OriginChecker:
         for name, entry in step.entries:
             if isinstance(entry, Put):
                 origins = shards[name].lineage.origins if name in shards else {}
-                # A repeated enqueue call can add a job that has already finished elsewhere. A merge must drop that copy.
+                # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
                     self._unfinished.setdefault(job, []).append(origins[job])
             elif isinstance(entry, Done | DeadLettered):
