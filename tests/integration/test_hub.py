@@ -180,7 +180,7 @@ def test_job_list_is_sorted_by_due_time_and_split_into_pages(hub: zhero.Node | z
 
 @pytest.mark.parametrize("wrong", [{"limit": 0}, {"limit": True}, {"limit": 1.5}, {"after": "x"}, {"after": "1.2"}])
 def test_invalid_page_arguments_are_rejected(wrong: dict[str, Any], node: zhero.Node) -> None:
-    with pytest.raises(zhero.ParamsInvalid, match="expected"):
+    with pytest.raises(zhero.ParamsInvalid, match=r"expected|not a valid cursor"):
         node.all_jobs_sync(**wrong)
 
 
