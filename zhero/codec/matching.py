@@ -60,7 +60,7 @@ def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
     try:
         decoded: Any = {**_decode_dict(rule.defaults), **decode(params)}
         compared = encode(
-            [_canonical(decoded.get(name)) for name in rule.by] if rule.by else _canonical(decoded), "params"
+            [canonical(decoded.get(name)) for name in rule.by] if rule.by else canonical(decoded), "params"
         )
     except (ParamsInvalid, TypeError, RecursionError):  # The arguments are not a dict, or are nested too deeply.
         compared = params
@@ -73,7 +73,8 @@ def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
 _CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
 
 
-def _canonical(value: Any) -> Any:
+def canonical(value: Any) -> Any:
+    """Return the form of a decoded value that is the same for all values that count as equal."""
     if type(value) in _CANONICAL_TYPES:
         return value
     untyped: Any = value  # Prevent type checkers from narrowing the value.
@@ -85,8 +86,8 @@ def _canonical(value: Any) -> Any:
 
 
 def _canonical_dict(mapping: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: _canonical(mapping[key]) for key in sorted(mapping, key=lambda key: encode(key, "key"))}
+    return {key: canonical(mapping[key]) for key in sorted(mapping, key=lambda key: encode(key, "key"))}
 
 
 def _canonical_sequence(items: list[Any] | tuple[Any, ...]) -> list[Any] | tuple[Any, ...]:
-    return type(items)(_canonical(item) for item in items)
+    return type(items)(canonical(item) for item in items)
