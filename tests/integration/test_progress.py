@@ -71,7 +71,7 @@ async def secretly(token: str) -> None:
         await asyncio.sleep(0.01)
 
 
-@zhero.task(retries=1, backoff=60)
+@zhero.task
 async def wrongly(done: object) -> None:
     zhero.current().progress(done)  # type: ignore[arg-type]
 
@@ -125,15 +125,10 @@ async def test_sensitive_values_are_redacted_in_progress_text() -> None:
         await job.result(TIMEOUT_S)
 
 
-@pytest.mark.parametrize("done", [0.5, -1, "40", True, 2**70])
-async def test_invalid_progress_value_raises_a_helpful_error(done: object) -> None:
+async def test_invalid_progress_value_does_not_fail_the_job() -> None:
     async with zhero.Node([wrongly], cluster="progress", workers=1):
-        job = await wrongly.enqueue(done)
-        async with asyncio.timeout(TIMEOUT_S):
-            while (found := await job.view()).error is None:
-                await asyncio.sleep(0.01)
-        assert "give a whole number, as in progress(40, 200, 'page 40')" in found.error
-        assert await job.cancel()
+        job = await wrongly.enqueue("many")
+        assert await job.result(TIMEOUT_S) is None
 
 
 @zhero.task(retries=1, backoff=0.01)
@@ -150,14 +145,33 @@ async def test_client_receives_each_progress_update_of_a_running_job() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1), zhero.Client("progress") as client:
         job = await client.enqueue("stepwise", {"steps": 3})
         reported: list[int] = []
+        views: list[zhero.JobView] = []
         async with asyncio.timeout(TIMEOUT_S):
             async for change in job.follow():
+                views.append(change)
                 if change.progress is not None:
                     reported.append(change.progress.done)
                     proceed.set()
         assert reported == [1, 2, 3]
+        assert (views[-1].state, views[-1].status, views[-1].params) == ("succeeded", "succeeded", {"steps": 3})
         assert await job.result() == "done"
-        assert [change async for change in job.follow()] == []
+        assert [(change.id, change.state) async for change in job.follow()] == [(job.id, "succeeded")]
+
+
+async def test_follow_ends_with_the_dead_letter_or_the_cancellation() -> None:
+    @zhero.task
+    async def broken() -> None:
+        raise ValueError("a bug")
+
+    async with zhero.Node([broken], cluster="progress"), asyncio.timeout(TIMEOUT_S):
+        views = [view async for view in (await broken.enqueue()).follow()]
+        assert [view.error for view in views if view.state == "dead"] == ["ValueError: a bug"]
+        assert views[-1].state == "dead"
+        job, states = await broken.options(run_in=3600).enqueue(), list[str]()
+        async for view in job.follow():
+            states.append(view.state)
+            await job.cancel()
+        assert states == ["delayed", "cancelled"]
 
 
 async def test_closing_the_progress_iterator_early_leaks_no_asyncio_task() -> None:

@@ -14,7 +14,7 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar, cast, overload
@@ -37,10 +37,11 @@ from ..core.schema.requests import (
     JobResult,
     Refused,
 )
-from ..core.schema.values import Status
+from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..runtime.execution.context import RUNNING
+from ..views.finished import finished_view
 from ..views.models import JobView
 from ..views.outcomes import Outcomes, error_from_outcome
 from ..views.refusals import error_from_refusal
@@ -548,10 +549,11 @@ class Job(Generic[R_co]):
         return JobView.of(answer.jobs[0])
 
     async def follow(self) -> AsyncGenerator[JobView]:
-        """Yield a snapshot of the job now and after each change, until the job finishes.
+        """Yield a snapshot of the job now and after each change. The last snapshot shows how the job finished.
 
-        The job is polled a few times per second, so a state that lasts only briefly may be missed. Call `result`
-        afterwards to get the job's result.
+        The job is polled a few times per second, so a state that lasts only briefly may be missed. In the last
+        snapshot, `state` is "dead" if the job is a dead letter. Otherwise it equals `status`, such as "succeeded" or
+        "cancelled". Call `result` afterwards to get the job's result.
 
         Example:
             ```python
@@ -572,14 +574,21 @@ class Job(Generic[R_co]):
                     current = await self.view()
                 except (JobNotFound, NotReached):
                     pass  # the job is just finishing, or is moving to another node
-                if current != previous and current is not None and not ended.done():
+                if current != previous and current is not None and current.state != "dead" and not ended.done():
                     yield current
                 previous = current
                 await asyncio.wait([ended], timeout=FOLLOW_POLL_S)
-            ended.result()
+            yield await self._final_view(previous, ended.result().outcome)
         finally:
             ended.cancel()
             await asyncio.gather(ended, return_exceptions=True)
+
+    async def _final_view(self, previous: JobView | None, outcome: Outcome) -> JobView:
+        if outcome.status is not Status.SUCCEEDED:
+            with suppress(JobNotFound, NotReached):
+                if (view := await self.view()).state == "dead":
+                    return view
+        return finished_view(self.id, self.task, outcome, previous)
 
     def wait_accepted(self, timeout: float | None = None) -> None:
         """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.

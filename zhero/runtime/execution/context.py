@@ -16,14 +16,14 @@ from typing import Any
 
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
+from ...core.limits import CHECKPOINT_MAX_BYTES
 from ...core.schema.ids import display_id
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
 from ...errors import NotRunning, ParamsInvalid
 from ...views.redaction import Redactor
 from ..cron import in_zone
-from .failures import escape_surrogates
+from .progress import parse_progress
 from .results import Raised, decode_params
 
 
@@ -192,30 +192,21 @@ class Context:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
         return self._on_save(self._running, data)
 
-    def progress(self, done: int, total: int = 0, text: str = "") -> None:
+    def progress(self, done: float, total: float | None = None, text: str = "") -> None:
         """Report the job's progress. `node.job(id)`, job lists and `zhero job` show it while the job runs.
 
         Call this as often as you like, from any thread. Only the latest value is sent, a few times a second. Progress
-        is discarded when the run finishes.
+        is discarded when the run finishes. This method never raises an exception: an invalid call is ignored, and
+        logged once for each task.
 
         Args:
-            done: The number of completed units of work.
-            total: The total number of units, or 0 if it is unknown.
+            done: The number of completed units of work. A fraction, as in `progress(0.5, 1)`, is shown as 50 of 100.
+            total: The total number of units, or None if it is unknown.
             text: A description of the current activity. It is cut to 200 characters.
-
-        Raises:
-            ParamsInvalid: `done` or `total` is not a non-negative integer in range, or `text` is not a string.
         """
-        for name, value in (("done", done), ("total", total)):
-            if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= NUMBER_MAX:  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
-                raise ParamsInvalid(
-                    f"progress: {name}={value!r} is not valid; give a whole number, as in progress(40, 200, 'page 40')"
-                )
-        if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"progress: text={text!r}: give a string")
-        if self._on_progress is not None:
-            clean_text = escape_surrogates(text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
-            self._on_progress(self._running, Progress(int(done), int(total), clean_text))
+        progress = parse_progress(self.task, done, total, text)
+        if progress is not None and self._on_progress is not None:
+            self._on_progress(self._running, progress)
 
 
 RUNNING: ContextVar[RunningJob] = ContextVar("zhero_running")
