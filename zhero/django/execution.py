@@ -14,6 +14,7 @@ from ..core.schema.values import Status as RunStatus
 from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 from ..runtime.execution.context import RUNNING, Context, current
 from ..runtime.execution.executor import CANCEL_RETRY_S
+from ..runtime.execution.groups import find_signal
 from ..tasks.functions import is_coroutine_function
 from ..tasks.options import TaskDefinition
 from ..views.redaction import Redactor
@@ -39,7 +40,8 @@ def run_task(
     task: Any, arguments: Arguments, definition: TaskDefinition, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:
     """Run the Django task of the current job in this thread. Return a dict with its return value and run details."""
-    job, running, sensitive = current(), RUNNING.get(), definition.spec.sensitive
+    job, running = current(), RUNNING.get()
+    sensitive = running.sensitive
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
     redacted_call = arguments.redacted(call, sensitive)
     wait_until_announced(job.job_id)
@@ -64,7 +66,8 @@ def run_task(
             if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
                 raise
             note_class(error)
-            if isinstance(error, Snooze) or (isinstance(error, Retry) and job.tries <= definition.retries):
+            signal = find_signal(error)
+            if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= definition.retries):
                 raise
             _fail(result, error, Redactor(params, sensitive), definition)
             if not sensitive:

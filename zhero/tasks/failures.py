@@ -11,11 +11,22 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ..core.schema.values import Status
-from ..errors import Signal
+from ..errors import JobTimedOut
+from ..runtime.execution.groups import find_signal, matches
 from ..runtime.execution.results import NonRetryable
 from .options import TaskDefinition
 
 Call = Callable[[dict[str, Any]], Any]
+
+
+def retries_timeouts(definition: TaskDefinition) -> bool:
+    """Return whether the task's `retry_on` and `discard_on` options allow a retry after a run has timed out."""
+
+    def includes_timeouts(classes: tuple[type[Exception], ...]) -> bool:
+        return issubclass(JobTimedOut, classes) or issubclass(TimeoutError, classes)
+
+    retry_on = definition.retry_on
+    return (retry_on is None or includes_timeouts(retry_on)) and not includes_timeouts(definition.discard_on)
 
 
 def with_retry_policy(call: Call, definition: TaskDefinition) -> Call:
@@ -29,11 +40,11 @@ def with_retry_policy(call: Call, definition: TaskDefinition) -> Call:
 
     def classify(error: Exception) -> BaseException:
         # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
-        if isinstance(error, Signal):
+        if find_signal(error) is not None:
             return error
-        if isinstance(error, discard_on):
+        if matches(error, discard_on):
             return NonRetryable(error, Status.DISCARDED)
-        return error if retry_on is None or isinstance(error, retry_on) else NonRetryable(error, Status.FAILED)
+        return error if retry_on is None or matches(error, retry_on) else NonRetryable(error, Status.FAILED)
 
     async def await_result(result: Awaitable[Any]) -> Any:
         try:

@@ -23,7 +23,7 @@ from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN, Redactor
 from . import options
-from .failures import with_retry_policy
+from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .inline import run_inline
@@ -252,6 +252,8 @@ class TaskInternals:
             task._source() if task._mode == "process" else None,
             definition.spec.sensitive,
             split_zone(definition.spec.cron)[1],
+            retries_timeouts=retries_timeouts(definition),
+            is_exclusive=bool(definition.spec.limits or definition.spec.unique),
         )
 
     def is_same(self, other: TaskInternals) -> bool:

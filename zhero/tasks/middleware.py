@@ -22,6 +22,7 @@ from ..core.schema.payloads import CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import current
+from ..runtime.execution.groups import find_signal, has_only_signals
 
 Call = Callable[[dict[str, Any]], Any]
 
@@ -180,6 +181,7 @@ def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
     factories = [item.run if isinstance(item, Middleware) else item for item in middleware if _has_hook(item, "run")]
     if not factories:
         return call
+    factories.append(_unwrap_signals)
 
     def run(params: dict[str, Any]) -> Any:
         with ExitStack() as stack:
@@ -192,6 +194,18 @@ def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
         return _await_in_contexts(result, open_contexts)
 
     return run
+
+
+@contextmanager
+def _unwrap_signals() -> Generator[None]:
+    """Raise the signal in place of a group that has only signals, so that middleware does not see it as an error."""
+    try:
+        yield
+    except Exception as error:
+        signal = find_signal(error)
+        if signal is None or signal is error or not has_only_signals(error):
+            raise
+        raise signal from signal.__cause__
 
 
 async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:

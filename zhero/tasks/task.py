@@ -82,8 +82,8 @@ class Task(TaskInternals):
         timeout: The time limit of one run, or None for no limit.
         retries: How many times a failed job is run again.
         backoff: The delay before the first retry, or a `Backoff` for full control.
-        retry_on: The exception class, or tuple of classes, that causes a retry. None means any exception. Timeouts and
-            crashes of the job's process are retried regardless of this option.
+        retry_on: The exception class, or tuple of classes, that causes a retry. None means any exception. A timeout
+            counts as a `TimeoutError`. A crash of the job's process is retried regardless of this option.
         discard_on: The exception class, or tuple of classes, that discards the job as if it had raised `Discard`.
         priority: An integer from -100 to 100. Jobs with a higher priority run first.
         backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. With None, the

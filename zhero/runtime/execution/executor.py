@@ -4,7 +4,8 @@ A *run* is one attempt to execute a job. In this module, a *worker* is a corouti
 `slots.py`) and executes queued runs one at a time. Each job runs in a new copy of the executor's `contextvars` context.
 
 To stop a run early, the executor cancels the worker's asyncio task. Depending on where the job runs, this cancels the
-job's coroutine, kills its child process, or stops waiting for its thread. `RunningJob.stop` records the reason.
+job's coroutine or kills its child process. `RunningJob.stop` records the reason. A thread cannot be stopped;
+`overdue.py` decides what happens when it exceeds its timeout.
 
 The executor reports jobs to the driver through the lists `started` and `finished`. Every submitted run is reported as
 finished exactly once, unless the executor is closed first.
@@ -41,6 +42,7 @@ from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
 from .coroutines import CoroutineRunner, Suspended
 from .handlers import Handler
+from .overdue import OverdueThreads
 from .processes import ProcessPool
 from .redaction import redact_progress
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
@@ -86,17 +88,16 @@ class _ActiveRun(SlotHolder):
     Attributes:
         is_start_reported: Whether the job has been added to `Executor.started`.
         deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
-        code: The job's coroutine or the id of its thread, for stack traces. None if the job has neither.
     """
 
-    __slots__ = ("code", "deadline", "handler", "is_start_reported", "started_at", "worker")
+    __slots__ = ("deadline", "handler", "is_start_reported", "started_at", "worker")
 
     def __init__(self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], started_at: float) -> None:
         # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
         self.run = run
         self.node = node
         self.zone = handler.zone
-        self.sensitive = handler.sensitive
+        self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
         self.reported = self.interrupted = False
         self.stop = None
         self.has_slot = True
@@ -107,7 +108,7 @@ class _ActiveRun(SlotHolder):
         self.started_at = started_at
         self.is_start_reported = False
         self.deadline: float | None = None
-        self.code: Any = None
+        self.code = None
 
 
 class Executor:
@@ -183,6 +184,7 @@ class Executor:
         self._context.run(ON_PROGRESS.set, self._on_progress)
         self._context.run(ON_SAVE.set, self._save_checkpoint)
         self._slots = Slots(self._loop, self._workers, self._queue, self._start_worker, self._wake)
+        self._overdue = OverdueThreads(self._slots, self._log)
         self._coroutines = CoroutineRunner(self._context, self._result_max_bytes)
         self._threads: JobThreadPool | CallerThread = JobThreadPool(self._loop)
         self._processes = ProcessPool(self._loop, self._result_max_bytes)
@@ -371,9 +373,7 @@ class Executor:
             updates, self._progress = self._progress, {}
         self.has_progress = self._is_wake_pending = False
         return {
-            job: redact_progress(progress, active.run.params, active.handler.sensitive)
-            if active.handler.sensitive
-            else progress
+            job: redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
             for job, (running, progress) in updates.items()
             if (active := self._active.get(job)) is not None and active is running
         }
@@ -633,8 +633,6 @@ class Executor:
 
     def _report_finished(self, active: _ActiveRun, result: CallResult) -> None:
         run, stop = active.run, active.stop
-        if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(result, Raised):
-            self._log.warning("%s timed out, but its thread keeps running", _describe_job(run))
         if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
             # Whatever it returned or raised, it was not allowed to finish.
             self._log.info("· %s was interrupted because the node is stopping", _describe_job(run))
@@ -681,11 +679,25 @@ class Executor:
             deadline = active.deadline
             if deadline is not None and deadline <= now:
                 active.stop = active.stop or Status.TIMED_OUT
-                deadline = self._cancel_worker(active)
+                deadline = self._stop_overdue(active)
             if deadline is not None:
                 earliest = min(earliest, deadline)
         if earliest < math.inf:
             self._arm_timer(earliest)
+
+    def _stop_overdue(self, active: _ActiveRun) -> float | None:
+        """Stop a run whose deadline has passed. Return the `time.monotonic` time at which to try again, or None."""
+        is_exiting = self._force_timer is not None
+        if active.handler.mode != "thread" or is_exiting:
+            return self._cancel_worker(active)
+        match self._overdue.handle(active, active.handler, _describe_job(active.run)):
+            case "report":
+                return self._cancel_worker(active)
+            case "wait":
+                active.deadline = None
+            case "ask again":
+                active.deadline = time.monotonic() + CANCEL_RETRY_S
+        return active.deadline
 
     def _cancel_worker(self, active: _ActiveRun) -> float:
         """Cancel the worker coroutine that executes a job.
@@ -773,7 +785,10 @@ class Executor:
 
 def _in_thread(active: _ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
     active.code = threading.get_ident()
-    return call_task(active.handler.call, active.run.params, result_max_bytes)
+    try:
+        return call_task(active.handler.call, active.run.params, result_max_bytes)
+    finally:
+        active.code = None
 
 
 def _describe_job(run: Run) -> str:

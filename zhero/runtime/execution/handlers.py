@@ -55,6 +55,8 @@ class Handler:
         zone: The time zone of the task's cron expression, or "" if the task has no cron expression.
         polls_stop: Whether `call` checks regularly for a stop request and then exits. Such a job can be stopped even
             when it runs in a thread.
+        retries_timeouts: Whether a run that has timed out may be retried.
+        is_exclusive: Whether the task has limits or a deduplication rule, so that a running job can block other jobs.
     """
 
     name: str
@@ -67,6 +69,23 @@ class Handler:
     sensitive: tuple[str, ...] = ()
     zone: str = ""
     polls_stop: bool = False
+    retries_timeouts: bool = True
+    is_exclusive: bool = False
+
+    def sensitive_in(self, run: Run) -> tuple[str, ...]:
+        """Return the names of the parameters that are sensitive now, or were when the job was enqueued."""
+        return (*self.sensitive, *[name for name in run.header.sensitive if name not in self.sensitive])
+
+    def has_retries_left(self, run: Run) -> bool:
+        """Return whether the job may run again if this run fails."""
+        step = run.header.step
+        return run.tries <= (self.retries if step is None or step.retries is None else step.retries)
+
+    def blocks_other_runs(self, run: Run) -> bool:
+        """Return whether reporting a timeout of this run could start a run that must not overlap with it."""
+        header = run.header
+        is_shared = header.limits or header.unique or header.step or run.number
+        return self.is_exclusive or bool(is_shared) or (self.retries_timeouts and self.has_retries_left(run))
 
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
         """Decide whether a job is done, retried, postponed, cancelled or dead-lettered.
@@ -76,13 +95,13 @@ class Handler:
         Args:
             stop: The reason why the job was asked to stop (CANCELLED or TIMED_OUT), or None if it was not asked.
         """
-        if self.sensitive and result.failure is not None:
-            result = replace(result, failure=redact_failure(result.failure, run.params, self.sensitive))
+        if result.failure is not None and (sensitive := self.sensitive_in(run)):
+            result = replace(result, failure=redact_failure(result.failure, run.params, sensitive))
         # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
             trace = result.failure.traceback if isinstance(result, Raised) and self.mode == "async" else ""
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
-            result = Raised(Failure("JobTimedOut", text, trace), status=Status.TIMED_OUT)
+            result = Raised(Failure("JobTimedOut", text, trace), "retry" if self.retries_timeouts else "dead", stop)
         # A job that returned a value succeeds even if it was cancelled. If it raised instead, it counts as cancelled.
         if isinstance(result, Outcome):
             return RunReport(run.job, run.attempt, Disposition.DONE, result)
@@ -93,9 +112,7 @@ class Handler:
         if result.action in ("snooze", "rest"):
             pauses_limits = result.action == "rest"
             return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, result.delay_ms or 0, pauses_limits)
-        step = run.header.step
-        retries = self.retries if step is None or step.retries is None else step.retries
-        if result.action == "dead" or run.tries > retries:
+        if result.action == "dead" or not self.has_retries_left(run):
             return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
         delay_ms = self.backoff.wait_ms(run.tries, rng) if result.delay_ms is None else result.delay_ms
         return RunReport(run.job, run.attempt, Disposition.RETRY, outcome, delay_ms)

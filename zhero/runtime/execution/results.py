@@ -25,6 +25,7 @@ from ...core.schema.values import (
 )
 from ...errors import Discard, ParamsInvalid, Retry, Snooze, TooMany
 from .failures import failure_from_exception
+from .groups import find_signal, has_only_signals
 
 
 @dataclass(slots=True)
@@ -128,10 +129,15 @@ def result_from_value(value: object, result_max_bytes: int) -> CallResult:
 def result_from_exception(error: BaseException) -> Raised:
     """Convert an exception that a task raised into a `Raised` result.
 
-    The exceptions `Retry`, `Snooze` and `Discard` determine what happens to the job next.
+    The exceptions `Retry`, `Snooze` and `Discard` determine what happens to the job next, also inside an exception
+    group.
     """
     if isinstance(error, NonRetryable):
         return Raised(failure_from_exception(error.error), "dead", error.status)
+    if (signal := find_signal(error)) is not None and signal is not error:
+        result = result_from_exception(signal)
+        # The other exceptions of the group are real errors, so their tracebacks must not be lost.
+        return result if has_only_signals(error) else replace(result, failure=failure_from_exception(error))
     try:
         if isinstance(error, Retry):
             return Raised(

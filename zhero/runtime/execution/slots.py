@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 from ...core.schema.values import Run
 from .context import RunningJob
@@ -26,13 +27,15 @@ class SlotHolder(RunningJob):
         has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
         wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
         is_finished: Whether the job has finished running.
+        code: The job's coroutine, or the id of its thread while the function runs. None if the job has neither.
     """
 
-    __slots__ = ("has_slot", "is_finished", "wait_count")
+    __slots__ = ("code", "has_slot", "is_finished", "wait_count")
 
     has_slot: bool
     wait_count: int
     is_finished: bool
+    code: Any
 
 
 class Slots:

@@ -1,10 +1,10 @@
 """A small pool of daemon threads for jobs that are plain functions.
 
-Python cannot kill a thread. When a job times out, the pool therefore *abandons* the job's thread: it stops waiting for
+Python cannot kill a thread. When the caller is cancelled, the pool *abandons* the thread: it stops waiting for
 the thread and starts a replacement. `ThreadPoolExecutor` is not used, because it cannot do that and because it waits
 for hanging threads at exit.
 
-The pool grows on demand. Each running job occupies a worker slot, so the number of slots limits the size of the pool.
+The pool grows on demand. Its size is limited by the number of worker slots, plus the bound in `overdue.py`.
 """
 
 from __future__ import annotations

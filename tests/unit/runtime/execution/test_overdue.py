@@ -1,0 +1,71 @@
+"""Threads that are still running after their job's timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from zhero.core.schema.values import Disposition, Status
+from zhero.runtime.execution import overdue
+from zhero.runtime.execution.context import current
+
+from .test_threads import TIMEOUT_S, Harness, task, until
+
+
+def quick(params: dict[str, Any]) -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    ("options", "disposition"), [({"retries": 1}, Disposition.RETRY), ({"is_exclusive": True}, Disposition.DEAD)]
+)
+def test_timeout_is_reported_only_when_the_thread_has_returned(
+    options: dict[str, Any], disposition: Disposition
+) -> None:
+    gate = threading.Event()
+
+    def hang(params: dict[str, Any]) -> str:
+        assert gate.wait(TIMEOUT_S)
+        return "late"
+
+    async def scenario() -> None:
+        async with Harness(replace(task(hang, timeout_ms=20), **options), task(quick), workers=1) as harness:
+            job = harness.submit(hang)
+            await harness.run(quick)  # The only slot becomes free at the timeout.
+            assert job not in harness.finished_jobs
+            assert harness.executor.capacity() == 2
+            gate.set()
+            report = await harness.wait_finished(job)
+            assert (report.disposition, report.outcome.status) == (disposition, Status.TIMED_OUT)
+            assert harness.executor.capacity() == 1
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_number_of_abandoned_threads_is_bounded(
+    retries: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(overdue, "ABANDONED_MAX_COUNT", 3)
+    gate = threading.Event()
+    contexts: list[Any] = []
+
+    def hang(params: dict[str, Any]) -> None:
+        contexts.append(current())
+        assert gate.wait(TIMEOUT_S)
+
+    async def scenario() -> None:
+        async with Harness(task(hang, timeout_ms=100, retries=retries), task(quick), workers=2) as harness:
+            jobs = [harness.submit(hang) for _ in range(10)]
+            await until(lambda: len(contexts) >= 5 and all(context.cancelled for context in contexts))
+            assert len(harness.started) == 5
+            assert caplog.text.count("3 threads are still running after their timeouts") == 1
+            gate.set()
+            await until(lambda: harness.finished_jobs.keys() == set(jobs))
+            assert (await harness.run(quick)).disposition is Disposition.DONE
+
+    asyncio.run(scenario())

@@ -1,0 +1,49 @@
+"""Exception groups that a task raises, for example from an `asyncio.TaskGroup`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import cast
+
+from ...errors import Discard, Signal, Snooze, TooMany
+
+_PRECEDENCE: tuple[type[Exception], ...] = (Signal, Snooze, TooMany, Discard)
+"""The kinds of signals, from the weakest to the strongest."""
+
+
+def walk(error: BaseException) -> Iterator[BaseException]:
+    """Yield `error` and, if it is a group, all exceptions and groups inside it."""
+    pending = [error]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, BaseExceptionGroup):
+            group = cast("BaseExceptionGroup[BaseException]", item)
+            pending += reversed(group.exceptions)
+        yield item
+
+
+def matches(error: BaseException, classes: tuple[type[BaseException], ...]) -> bool:
+    """Return whether `error`, or any exception inside it, is an instance of one of `classes`."""
+    return any(isinstance(item, classes) for item in walk(error))
+
+
+def find_signal(error: BaseException) -> Signal | None:
+    """Return the signal that decides what happens to a job that raised `error`, or None if there is no signal.
+
+    If a group has several signals, the strongest kind wins, and then the longest delay.
+    """
+    return max((item for item in walk(error) if isinstance(item, Signal)), key=_strength, default=None)
+
+
+def has_only_signals(error: BaseException) -> bool:
+    """Return whether `error` is a signal, or a group that contains nothing but signals."""
+    return all(isinstance(item, Signal | BaseExceptionGroup) for item in walk(error))
+
+
+def _strength(signal: Signal) -> tuple[int, float]:
+    rank = max(position for position, kind in enumerate(_PRECEDENCE) if isinstance(signal, kind))
+    run_in = getattr(signal, "run_in", None)
+    if isinstance(run_in, timedelta):
+        return rank, run_in.total_seconds()
+    return rank, run_in if isinstance(run_in, int | float) else 0
