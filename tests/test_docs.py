@@ -229,7 +229,6 @@ UNLISTED_BOUNDS = {
     "tasks.job.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
     "tasks.schedule_api.BUSY_POLL_MAX_COUNT",
     # thresholds at which internal indexes are pruned
-    "core.failover.phases.HISTORY_MAX_COUNT",
     "core.jobs.queue.STALE_MAX_COUNT",
     "core.jobs.result_store.STALE_MAX_COUNT",
     "core.jobs.store.STALE_KEYS_MAX_COUNT",

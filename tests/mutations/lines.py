@@ -150,7 +150,7 @@ LINES: dict[str, LineMutation] = {
         "self._dispatcher.is_unconfirmed = False",
     ),
     "an owner resumes immediately after a blocked loop": LineMutation(
-        "P2", "failover.placement", "        self.rejoin.verify_ownership(now_ms)", "        pass", "late"
+        "P2", "failover.placement", "        self.rejoin.verify(log, now_ms)", "        pass", "late"
     ),
     "the runs of a rejoined worker are started again": LineMutation(
         "P2",
@@ -209,7 +209,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": LineMutation(
-        "P6", "failover.owner", "transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)", "pass"
+        "P6", "failover.owner", "transfer.hand_off(log, current.primary, now_ms)", "pass"
     ),
     "a new owner does not announce itself": LineMutation(
         "P6",
@@ -220,17 +220,14 @@ LINES: dict[str, LineMutation] = {
     "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
-        "self._queries.start(\n"
-        "                        shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, "
-        "next_index\n"
-        "                    )",
+        "self._queries.start(log.id, self._handle_result, self._takeover.handle_late_reply, now_ms, next_index)",
         "pass",
     ),
-    "a shard stays frozen after a failed handoff": LineMutation(
+    "a shard is not served again after a failed handoff": LineMutation(
         "P6",
         "failover.handoff",
-        "handoff = self._outgoing.pop(shard_id)\n        handoff.log.is_frozen = False\n",
-        "handoff = self._outgoing.pop(shard_id)\n",
+        "            log.become(Role.VERIFYING)\n            return\n",
+        "            return\n",
     ),
     "the ranking of owners is reversed": LineMutation(
         "P6",

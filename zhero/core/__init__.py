@@ -3,7 +3,7 @@
 Time and randomness are passed in.
 
 Start with `engine.py`, which describes the inputs and outputs. `jobs/transitions.py` has the state table of a job, and
-`failover/phases.py` that of a shard. Then follow one job through the packages:
+`replication/roles.py` that of a shard. Then follow one job through the packages:
 
     api/          handles calls, checks limits and appends the job to a shard's log
     replication/  copies the entry to the backups, whose acks commit it

@@ -37,6 +37,7 @@ from .recovery import Recovery
 from .replication.backup import Replicas
 from .replication.log import LocalShards, ShardLog
 from .replication.primary import Replicator
+from .replication.roles import Role
 from .schema.effects import Outbox
 from .schema.events import Rejoined
 from .schema.members import Incarnation, MemberInfo
@@ -83,7 +84,7 @@ class Components:
         )
         self.replicas = Replicas(shards, limits, outbox)
         self.admission = Admission(
-            *(me.name, shards, member_list.specs, majority, limits, outbox),
+            *(member_list, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
             self.replication.full_backup_name,
             lambda: placement.takeover.importing_shards(),
@@ -184,7 +185,6 @@ class Components:
             member_list,
             shards,
             self.membership,
-            self.admission,
             self.calls,
             self.assignments,
             self.dispatcher,
@@ -192,7 +192,6 @@ class Components:
             self.replicas,
             placement.takeover,
             placement.handoffs,
-            placement.rejoin,
             self.ownership,
             self.journal,
             self.inspection,
@@ -215,7 +214,7 @@ class Components:
         self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:
             self.membership.send_task_table(member.incarnation)
-        self.placement.rejoin.start_after_rejoin(now_ms)
+        self.placement.rejoin.start_after_rejoin(old_incarnation, now_ms)
         self.outbox.emit(Rejoined(self.member_list.local.info.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:
@@ -242,7 +241,6 @@ class Components:
         incarnation = departure.info.incarnation
         self.placement.handle_member_removed(departure, now_ms)
         self.calls.handle_member_removed(incarnation, now_ms)
-        self.draining.handle_member_removed(incarnation)
         self.task_tables.refresh(now_ms)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
@@ -271,7 +269,7 @@ class Components:
         log.release_all()
         for caller, job, cancel in waiters:
             self.calls.reroute(caller, job, cancel, now_ms)
-        if not self.shards.own.is_frozen:
+        if self.shards.own.role is Role.SERVING:
             self.calls.resume_deferred(now_ms)
 
     def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:

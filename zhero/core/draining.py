@@ -19,9 +19,6 @@ stopped, so that they count against their concurrency limits for as long as they
 
 from __future__ import annotations
 
-from functools import partial
-
-from .api.admission import Admission
 from .api.calls import Calls
 from .api.inspection import Inspection
 from .dispatch.assignments import Assignments
@@ -29,14 +26,15 @@ from .dispatch.dispatcher import Dispatcher
 from .failover.handoff import Handoffs
 from .failover.owner import Ownership
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
-from .failover.rejoin import Rejoin
 from .failover.takeover import Takeover
 from .journal.writer import JournalWriter
+from .membership.lifecycle import Stage
 from .membership.member_list import Member, MemberList
 from .membership.membership import Membership
 from .replication.backup import Replicas
 from .replication.log import LocalShards, ShardLog
 from .replication.primary import Replicator
+from .replication.roles import Role
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
 from .schema.members import Incarnation, ShardId
@@ -81,15 +79,13 @@ class Draining:
         member_list: MemberList,
         shards: LocalShards,
         membership: Membership,
-        admission: Admission,
         calls: Calls,
         assignments: Assignments,
         dispatcher: Dispatcher,
         replication: Replicator,
         replicas: Replicas,
         takeover: Takeover,
-        transfer: Handoffs,
-        rejoin: Rejoin,
+        handoffs: Handoffs,
         ownership: Ownership,
         journal: JournalWriter,
         inspection: Inspection,
@@ -98,15 +94,14 @@ class Draining:
         self._member_list = member_list
         self._shards = shards
         self._membership = membership
-        self._admission = admission
+        self._lifecycle = member_list.lifecycle
         self._calls = calls
         self._assignments = assignments
         self._dispatcher = dispatcher
         self._replication = replication
         self._replicas = replicas
         self._takeover = takeover
-        self._transfer = transfer
-        self._rejoin = rejoin
+        self._handoffs = handoffs
         self._ownership = ownership
         self._journal = journal
         self._inspection = inspection
@@ -117,7 +112,6 @@ class Draining:
         self._callers: list[Caller] = []
         self._until_ms = 0
         self._last_start_ms: int | None = None  # None once it has passed
-        self._refused_by: dict[Incarnation, None] = {}
         self._clients: dict[Incarnation, int] = {}
         self._lingers_until_ms: int | None = None
         self._expects_successor_until_ms: int | None = None
@@ -140,9 +134,9 @@ class Draining:
             # A node that has always been alone expects no successor.
             if self._member_list.others or self._member_list.departed:
                 self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
-        self._admission.is_draining = True
-        if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
-            self._admission.is_closed = True
+        if self._lifecycle.stage is Stage.RUNNING:
+            self._lifecycle.enter(Stage.DRAINING)
+            self._handoffs.refused_by.clear()
         self._takeover.skips_graceful_leavers = self._journal.is_current
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
@@ -183,15 +177,11 @@ class Draining:
         if self._callers:
             self._until_ms = max(self._until_ms, now_ms + min(paused_ms, DEADLINE_EXTENSION_MS))
 
-    def handle_member_removed(self, incarnation: Incarnation) -> None:
-        """Remove a member that has died or left from the set of members that have refused this node's shards."""
-        self._refused_by.pop(incarnation, None)
-
     def deadline_ms(self) -> int | None:
         """Return the next time at which the shutdown can advance, or None if the node is not shutting down."""
         if not self._callers:
             return None
-        until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_in_progress else self._until_ms
+        until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._shards.has_role(Role.VERIFYING) else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
         last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
@@ -208,36 +198,41 @@ class Draining:
             self._last_start_ms = None
         successor = self._choose_successor()
         if self._starts_jobs(successor):
-            self._assignments.is_closed = False
+            self._assignments.accepts_jobs = True
         else:
-            self._assignments.close()
+            self._assignments.refuse_jobs()
+        if self._stop_by_ms is None:
+            self._lifecycle.enter(Stage.DRAINING if successor is None else Stage.HANDING_OFF)
         if successor is not None:
-            self._dispatcher.is_closed = self._takeover.is_closed = self._ownership.is_closed = True
             for log in list(self._shards):
-                if log.is_frozen or (_is_empty(log) and log.name != "delayed"):
+                if log.role is not Role.SERVING or (_is_empty(log) and log.name != "delayed"):
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
                     target = self._caught_up_backup(log) or successor.incarnation
-                    self._transfer.hand_off(log, target, partial(self._handle_handoff_result, target), now_ms)
+                    self._handoffs.hand_off(log, target, now_ms)
         else:  # Other draining members may need a job from this node.
-            self._dispatcher.is_closed = self._stop_by_ms is not None
             self._dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
-        busy = owes_answers or self._transfer.has_outgoing or self._takeover.is_busy or self._assignments.is_busy
-        busy = busy or self._shards.own.is_frozen or self._replicas.are_needed(self._member_list)
+        busy = (
+            owes_answers
+            or self._shards.has_role(Role.HANDING_OFF)
+            or self._takeover.is_busy
+            or self._assignments.is_busy
+        )
+        busy = busy or self._shards.own.role is not Role.SERVING or self._replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
             return
-        if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._rejoin.is_in_progress:
+        if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._shards.has_role(Role.VERIFYING):
             return
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
-            self._dispatcher.is_closed = True
+            self._lifecycle.enter(Stage.INTERRUPTING)
             self._assignments.interrupt_all()
         if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
             self._leave(now_ms)
@@ -256,11 +251,12 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
-        self._admission.is_closed = self._replication.is_closed = self._transfer.is_closed = True
+        self._takeover.finish_imports(now_ms)
+        self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()
         for log in self._shards:
-            if self._journal.is_current and not log.is_frozen:
+            if self._journal.is_current and log.role is Role.SERVING:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
@@ -269,11 +265,10 @@ class Draining:
             else:
                 self._replication.flush(log, now_ms)
                 self._replication.restart(log)  # A backup takes over.
-            # Freeze the shard: the peers would not learn of jobs that finish from now on, and will run them again. A
-            # recovered shard may also have a new primary. In seed 7200242 a node left before it had met any peer, and
-            # became the owner of a delayed shard that already had one.
-            log.is_frozen = log.is_frozen or bool(self._member_list.others)
-        self._rejoin.close()
+            # The peers would not learn of jobs that finish from now on, and will run them again. A shard that is not
+            # being served may already have a new primary.
+            if self._member_list.others or log.role is not Role.SERVING:
+                log.become(Role.RETIRED)
         self._membership.leave()
         for caller in self._callers:
             self._outbox.reply(caller, LeaveResult(lost))
@@ -304,7 +299,7 @@ class Draining:
         This is normally the oldest member that is not leaving.
         """
         local = self._member_list.local
-        members = [member for member in self._member_list.peers if member.incarnation not in self._refused_by]
+        members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
         successor = min(
             members,
             key=lambda member: (member.is_leaving, member.is_lagging, member.join_number, member.incarnation),
@@ -328,7 +323,7 @@ class Draining:
         candidates = [
             member
             for member in self._member_list.peers
-            if not (member.is_leaving or member.is_lagging or member.incarnation in self._refused_by)
+            if not (member.is_leaving or member.is_lagging or member.incarnation in self._handoffs.refused_by)
         ]
         return next(
             (
@@ -338,10 +333,6 @@ class Draining:
             ),
             None,
         )
-
-    def _handle_handoff_result(self, successor: Incarnation, into: ShardId | None, now_ms: int) -> None:
-        if into is None:
-            self._refused_by[successor] = None
 
     def _should_wait(self) -> bool:
         """Return whether this node should wait longer before it leaves the cluster.
@@ -356,7 +347,7 @@ class Draining:
         if are_others_leaving and self._ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.is_current:
-            return self._has_work() and not self._assignments.is_closed
+            return self._has_work() and self._assignments.accepts_jobs
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
 

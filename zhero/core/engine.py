@@ -29,7 +29,7 @@ The path of a job:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -39,21 +39,22 @@ from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
-from .failover.phases import Phase
 from .jobs.limiter import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
+from .membership.lifecycle import Stage
 from .membership.member_list import definition_of
 from .membership.pauses import ParamsMatcher
 from .membership.pauses import never_matches as matches_never
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards
+from .replication.roles import Role
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.events import ReportIgnored
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
-from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId
+from .schema.members import Incarnation, MemberInfo, ProbeResult
 from .schema.messages import Frame
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.timestamps import earliest
@@ -183,7 +184,7 @@ class Engine:
         The runtime adds the sequence number and the lag of the event loop.
         """
         self._inspection.minutes.advance(now_ms)
-        slots = 0 if self._assignments.is_closed else self._member_list.local.slots
+        slots = self._member_list.local.slots if self._assignments.accepts_jobs else 0
         return self._membership.make_heartbeat(now_ms, slots, self._replicas.full_percent())
 
     @property
@@ -218,18 +219,6 @@ class Engine:
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node."""
         return self._placement.wait_edges()
-
-    def phases(self) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield the id and the failover phase of each shard of which this node has a copy.
-
-        Do not call this from inside another engine method.
-        """
-        return self._placement.phases(is_recovering=self._recovery.has_frozen_shards)
-
-    @property
-    def moved_shards(self) -> Container[ShardId]:
-        """The shards that are known to have been merged into other shards."""
-        return self._assignments.moves.destinations
 
     def set_drop_counts(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
@@ -456,7 +445,7 @@ class Engine:
 
     @property
     def _runs_schedules(self) -> bool:
-        return not self._admission.is_draining and self._majority.has_lease
+        return self._member_list.lifecycle.stage is Stage.RUNNING and self._majority.has_lease
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -633,7 +622,11 @@ class Engine:
             self._has_stable_primaries()
             and self._membership.is_member
             and self._replication.is_steady
-            and not (self._membership.is_unconfirmed or self._dispatcher.is_unconfirmed or self._shards.own.is_frozen)
+            and not (
+                self._membership.is_unconfirmed
+                or self._dispatcher.is_unconfirmed
+                or self._shards.own.role is not Role.SERVING
+            )
             and not self._replicas.disk_is_full
             and self._reports.deadline_ms() is None
         )

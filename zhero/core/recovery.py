@@ -3,8 +3,8 @@
 The node rebuilds each shard and each replica from the journal. Jobs that the old process was running count as
 interrupted.
 
-Another member might have taken over the node's shards while the node was down. The restored shards are therefore
-*frozen*: the node does not change them yet. Recovery continues in three steps:
+Another member might have taken over the node's shards while the node was down. The node therefore does not
+serve or change the restored shards yet. Recovery continues in three steps:
 
 1. The node waits for its former peers, for at most `solo_after`. The wait ends early if a member is about to take over
    one of the shards.
@@ -39,6 +39,7 @@ from .membership.majority import Majority
 from .membership.member_list import MemberList
 from .replication.backup import Replica, Replicas
 from .replication.log import LocalShards, ShardLog
+from .replication.roles import Role
 from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined
 from .schema.events import Recovered
@@ -82,7 +83,6 @@ class Recovery:
         self._outbox = outbox
         self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
         self._until_ms: int | None = None  # The end of the wait for them; None until this node has joined.
-        self._has_frozen_shards = False
         self._waiting_replicas: list[ShardId] = []
 
     def restore(self, contents: JournalContents) -> None:
@@ -111,12 +111,11 @@ class Recovery:
                 self._waiting_replicas.append(segment.shard_id)
                 self._takeover.expected[segment.shard_id] = None
                 continue
-            log = ShardLog(shard, segment.shard_id.term)
-            log.primary, log.is_frozen = segment.shard_id.primary, True
+            log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
+            log.primary = segment.shard_id.primary
             self._shards.activate(log)
             self._journal.attach(log, segment)
-            self._rejoin.last_indexes[log.id] = shard.last_index - _count_frozen_entries(segment)
-            self._has_frozen_shards = True
+            self._rejoin.expect(log, shard.last_index - _count_restarts(segment))
             job_count += len(shard)
         self._former_peers = contents.metadata.nodes
         self._journal.previous_metadata = contents.metadata
@@ -132,14 +131,6 @@ class Recovery:
                 self._assignments.moves.partial[source] = None  # The node stopped before the import was complete.
         if contents.segments:
             self._outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
-
-    @property
-    def has_frozen_shards(self) -> bool:
-        """Whether this node has restored shards from its journal that it cannot serve yet.
-
-        The node must first ask whether another member has taken these shards over.
-        """
-        return self._has_frozen_shards
 
     @property
     def is_idle(self) -> bool:
@@ -160,8 +151,7 @@ class Recovery:
         has_timed_out = now_ms >= self._until_ms
         if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
             # In a minority, wait: the majority may have taken the shards over.
-            if self._has_frozen_shards and self._majority.has_lease:
-                self._has_frozen_shards = False
+            if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
                 self._rejoin.start_after_restart(now_ms)
             if has_timed_out or not self._former_peers:
                 self._ownership.awaits_previous_owner = False
@@ -194,7 +184,11 @@ class Recovery:
 
     @property
     def _is_waiting(self) -> bool:
-        return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.awaits_previous_owner
+        return (
+            self._shards.has_role(Role.RECOVERED)
+            or bool(self._waiting_replicas)
+            or self._ownership.awaits_previous_owner
+        )
 
     def handle_shard_moved(self, log: ShardLog) -> None:
         """Record the new location of the shards that were merged into the restored shard `log`.
@@ -217,7 +211,7 @@ def _imported_sources(segment: StoredSegment) -> list[ShardId]:
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
 
-def _count_frozen_entries(segment: StoredSegment) -> int:
+def _count_restarts(segment: StoredSegment) -> int:
     """Count the `PrimaryRejoined` log entries in `segment` that earlier restarts wrote but never replicated."""
     # Each restart appends one entry. If the process stops again before it serves the shard, that entry is never
     # replicated. Such entries must not count when the log is compared with a replica.

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from tests.unit.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
-from zhero.core.failover.phases import Phase
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
 from zhero.core.journal.writer import JournalWriter
@@ -16,6 +15,7 @@ from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
+from zhero.core.replication.roles import Role
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Assigned, DeadLettered, Done, Imported, Put
 from zhero.core.schema.events import DiskFailed, DiskFull, Recovered, TakeoverCompleted
@@ -340,7 +340,7 @@ def replicas_of_two_incarnations(early: str, late: str) -> tuple[Cluster, list[J
     cluster.run(200)
     crash(cluster, "a", early)
     a = restart(cluster, "a", run_duration_ms=SLOW_MS)
-    cluster.until(lambda: not a.engine.shards.own.is_frozen)
+    cluster.until(lambda: a.engine.shards.own.role is Role.SERVING)
     cluster.start(late, "a", has_disk=True)
     cluster.peers[late].run_duration_ms = SLOW_MS
     cluster.peers[late].define(T, ONCE, ALL)
@@ -358,7 +358,7 @@ def test_recovered_shards_stay_inactive_if_the_node_shuts_down_while_joining() -
     a = restart(cluster, "a", "b")
     ref = a.ask(Leave(0))
     cluster.until(lambda: ref in a.replies)
-    assert [log.name for log in a.engine.shards if log.is_frozen] == ["own", "delayed"]
+    assert [log.name for log in a.engine.shards if log.role is not Role.SERVING] == ["own", "delayed"]
 
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
@@ -650,7 +650,4 @@ def test_leader_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery(
     cluster.run(1)
     assert b.is_owner
     b.ask(Leave(0))
-    assert {item.name: phase for item, phase in b.engine.phases() if item.primary.node == b.incarnation.node} == {
-        "own": Phase.RECOVERED,
-        "delayed": Phase.RETIRED,
-    }
+    assert [(log.name, log.role) for log in b.engine.shards] == [("own", Role.RETIRED), ("delayed", Role.RETIRED)]

@@ -19,7 +19,9 @@ from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
+from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
@@ -45,7 +47,7 @@ class Admission:
 
     def __init__(
         self,
-        name: str,
+        member_list: MemberList,
         shards: LocalShards,
         specs: Mapping[str, TaskSpec],
         majority: Majority,
@@ -72,7 +74,8 @@ class Admission:
         self._disk_is_full = disk_is_full
         self._full_backup = full_backup
         self._majority = majority
-        self._name = name
+        self._member_list = member_list
+        self._name = member_list.local.info.name
         self._shards = shards
         self._specs = specs
         self._limits = limits
@@ -80,8 +83,17 @@ class Admission:
         # Shared headers, one for each combination of task, priority, announce, function and definition.
         self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
         self._handed_off: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
-        self.is_draining = False  # The node is stopping, but still accepts jobs from its own process and from members.
-        self.is_closed = False  # The node accepts no more jobs.
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the node is stopping. Until it has left, it accepts jobs from its own process and from members."""
+        return self._member_list.lifecycle.stage is not Stage.RUNNING
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the node accepts no more jobs. A node that stops before it has joined has no peer to take them."""
+        stage = self._member_list.lifecycle.stage
+        return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._member_list.local.join_number)
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
         """Remember the job ids of a shard that was handed off to another member, to detect repeated enqueues."""
@@ -232,7 +244,7 @@ class Admission:
         limits = self._limits
         if not self._majority.has_lease:
             return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
-        if self.is_closed:
+        if self._member_list.lifecycle.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()
         is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._disk_is_full():

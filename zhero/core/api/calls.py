@@ -18,6 +18,7 @@ from ..membership.member_list import MemberList
 from ..membership.membership import Membership
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
+from ..replication.roles import Role
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -153,13 +154,13 @@ class Calls:
         """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""
         majority = self._membership.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
-            may_accept = majority.has_lease and not self._admission.is_closed
-            return isinstance(call, Enqueue) and may_accept and self._shards.own.is_frozen
+            may_accept = majority.has_lease and not self._admission.has_stopped
+            return isinstance(call, Enqueue) and may_accept and self._shards.own.role is not Role.SERVING
         will_refuse = not majority.has_lease and isinstance(call, Enqueue)
         is_not_ready = (
             not self._membership.is_member
             or majority.is_awaiting_first_lease
-            or (self._shards.own.is_frozen and not will_refuse)
+            or (self._shards.own.role is not Role.SERVING and not will_refuse)
         )
         return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 
@@ -221,7 +222,7 @@ class Calls:
             job = JobId(getattr(call, "job", 0))
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
-            if (log is not None and log.is_frozen) or not (
+            if (log is not None and log.role is not Role.SERVING) or not (
                 is_known or self._scheduler.next_occurrence(job) is not None
             ):
                 return False

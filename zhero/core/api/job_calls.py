@@ -11,6 +11,7 @@ from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Caller, Outbox
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.ids import JobId
@@ -76,7 +77,7 @@ class JobCalls:
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
-        if is_fresh and type(caller) is int and not own.is_frozen:
+        if is_fresh and type(caller) is int and own.role is Role.SERVING:
             self._waiters.wait(caller, job, cancel=False)
         else:
             self.route(caller, call, now_ms)

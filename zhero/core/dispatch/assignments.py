@@ -112,7 +112,7 @@ class Assignments:
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
         # Shard -> the node that is taking it over; its assignments are rejected.
         self._fenced: dict[ShardId, Incarnation] = {}
-        self.is_closed = False  # if true, this node is leaving and accepts no new jobs
+        self.accepts_jobs = True  # a graceful shutdown decides this anew in each step
 
     # --- capacity and outgoing messages -------------------------------------------------------------------------------
 
@@ -126,7 +126,7 @@ class Assignments:
 
         Slots that this node has already offered to a primary do not count as free.
         """
-        if self.is_closed or not self._majority.has_lease:
+        if not self.accepts_jobs or not self._majority.has_lease:
             return 0
         offers = self.flow_control.offered
         offered = sum(offers.values()) if offers else 0
@@ -158,7 +158,7 @@ class Assignments:
         reports, self._reports = self._reports, {}
         for shard_id, finished in reports.items():
             size = 100 + 30 * len(finished) + sum([len(report.outcome.result) for report in finished])
-            window = self.flow_control.next_window(shard_id.primary, is_closed=self.is_closed)
+            window = self.flow_control.next_window(shard_id.primary, accepts_jobs=self.accepts_jobs)
             self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window), size)
 
     def _send_started(self) -> None:
@@ -248,7 +248,7 @@ class Assignments:
         if returned and shard_id not in self.moves.destinations:
             self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender)))
         wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
-        if wants_slots and not self.is_closed:
+        if wants_slots and self.accepts_jobs:
             flow_control.waiting[sender] = None
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
@@ -420,7 +420,7 @@ class Assignments:
                 del self._queued[job]
                 self._decrease_count(queued)
                 self._remember_rejected([queued.run], [job])
-                window = self.flow_control.next_window(sender, is_closed=self.is_closed)
+                window = self.flow_control.next_window(sender, accepts_jobs=self.accepts_jobs)
                 self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, [job], window))
                 continue
             assignment = self._in_flight.get(job)
@@ -472,7 +472,7 @@ class Assignments:
                 missing.append(job)
         returned = self.take_rejected(missing)
         if returned:
-            window = self.flow_control.next_window(sender, is_closed=self.is_closed)
+            window = self.flow_control.next_window(sender, accepts_jobs=self.accepts_jobs)
             self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, returned, window))
             missing = [job for job in missing if job not in returned]
         if missing:
@@ -653,14 +653,14 @@ class Assignments:
         self._rejected.clear()
         self.flow_control.reset_after_rejoin()
 
-    def close(self) -> None:
+    def refuse_jobs(self) -> None:
         """Stop accepting jobs and stop offering worker slots to primaries. Call this when the node shuts down."""
-        self.is_closed = True
+        self.accepts_jobs = False
         self.flow_control.cancel_offers()
 
     def interrupt_all(self) -> None:
         """Interrupt all running jobs so that they can continue on another node, and start no further jobs."""
-        self.close()
+        self.refuse_jobs()
         unstarted = [*self._queued.values(), *[self._in_flight.pop(job) for job in self.start_gate.drop_all()]]
         for assignment in unstarted:  # the primary requeues these when this node has left
             self._decrease_count(assignment)

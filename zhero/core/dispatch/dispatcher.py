@@ -30,9 +30,11 @@ from functools import partial
 
 from ...errors import Bug
 from ..jobs.limiter import ReadParam
+from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
@@ -95,7 +97,7 @@ class Dispatcher:
         # `AssignJobs.after_index` for assignments sent with their entries
         self._after_indexes: dict[tuple[Incarnation, str], int] = {}
         self._fairness_wait_until_ms: int | None = None
-        self.is_closed = False  # if true, no more jobs are assigned
+        self._lifecycle = member_list.lifecycle
         self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
         # Starts that wait until membership is confirmed.
         self._postponed: list[tuple[ShardLog, JobId, Incarnation, int]] = []
@@ -206,13 +208,13 @@ class Dispatcher:
                 self._start_if_assigned(log, job, worker, index)
         self._admit_limited(now_ms)
         waiting = self._waiting_work()
-        if waiting and not self.is_closed:
+        if waiting and self._lifecycle.stage in SERVING_STAGES:
             self._assign_ready(waiting, now_ms)
             while self._admit_limited(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
                 self._assign_ready(self._waiting_work(), now_ms)
             waiting = self._waiting_work()
         if self._member_list.others or self._outgoing:
-            if not self.is_closed:
+            if self._lifecycle.stage in SERVING_STAGES:
                 self._assign_to_backups(now_ms)
             self._send_assignments(waiting)
         if self._member_list.unmatched_programs:
@@ -226,7 +228,7 @@ class Dispatcher:
         """
         has_admitted = False
         for log in self._shards.logs:
-            if log.shard.has_queued and not log.is_frozen:
+            if log.shard.has_queued and log.role is Role.SERVING:
                 has_admitted |= log.shard.admit_limited(self._read_param, now_ms)
         return has_admitted
 
@@ -245,7 +247,7 @@ class Dispatcher:
         """Return the tasks that have ready jobs waiting for a worker, as `(task name, task definition)` pairs."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
-            if log.shard.has_queued and not log.is_frozen:
+            if log.shard.has_queued and log.role is Role.SERVING:
                 waiting.update(log.shard.waiting_work())
         if waiting:
             self._member_list.match_workers(waiting)
@@ -254,7 +256,9 @@ class Dispatcher:
     @property
     def has_local_work(self) -> bool:
         """Whether this node's shards have ready jobs that this node can run itself."""
-        return not self.is_closed and not self._waiting_work().isdisjoint(self._member_list.local.eligible_work)
+        return self._lifecycle.stage in SERVING_STAGES and not self._waiting_work().isdisjoint(
+            self._member_list.local.eligible_work
+        )
 
     def _free_capacity(self, member: Member) -> int:
         if member is self._member_list.local:
@@ -275,7 +279,7 @@ class Dispatcher:
         return count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
-        logs = [log for log in self._shards.logs if not log.is_frozen]
+        logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         if not self._member_list.others:  # a single node needs no load balancing
             local = self._member_list.local
             capacity = self._free_capacity(local)
@@ -309,7 +313,7 @@ class Dispatcher:
         # The assignment follows the log entry on the same ordered connection, so the backup stores each job before
         # running it.
         for log in self._shards.logs:
-            for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
+            for replica_count in log.shard.uncommitted.replica_counts() if log.role is Role.SERVING else ():
                 backup = log.only_backup(replica_count)
                 if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
                     self._flush_entries(log, now_ms)
@@ -455,11 +459,11 @@ class Dispatcher:
         if record is None or record.worker is None or record.worker[:2] != worker[:2]:
             return
         worker = record.worker  # the worker may have rejoined with a new incarnation
-        if log.is_frozen:
+        if log.role is not Role.SERVING:
             return  # the next primary will check this assignment
         if record.cancel_requested:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
-        elif worker == self._member_list.local.incarnation and self._assignments.is_closed:
+        elif worker == self._member_list.local.incarnation and not self._assignments.accepts_jobs:
             log.append(Unassigned([job]))
         else:
             self._start(log, worker, [job])
@@ -542,7 +546,7 @@ class Dispatcher:
         previous, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:
-            if log.is_frozen or not log.shard.assigned_counts:
+            if log.role is not Role.SERVING or not log.shard.assigned_counts:
                 continue
             overdue: dict[Incarnation, list[JobId]] = {}
             for record in log.shard.records.values():
@@ -575,7 +579,7 @@ class Dispatcher:
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.records.values() if record.worker == local]
             lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
-            rejected = [] if log.is_frozen else self._assignments.take_rejected(lost)
+            rejected = [] if log.role is not Role.SERVING else self._assignments.take_rejected(lost)
             if rejected:
                 yield log, rejected
 
@@ -585,12 +589,12 @@ class Dispatcher:
         The work is to stop waiting for a busy worker, to start a rate-limited job, or to check for lost assignments.
         """
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
-        if not (self.is_closed or self.is_unconfirmed):
-            opens = [log.shard.opens_at_ms() for log in self._shards if not log.is_frozen]
+        if self._lifecycle.stage in SERVING_STAGES and not self.is_unconfirmed:
+            opens = [log.shard.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
             wake_at_ms = earliest(wake_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
-                if log.shard.assigned_counts and not log.is_frozen:
+                if log.shard.assigned_counts and log.role is Role.SERVING:
                     return earliest(wake_at_ms, self._check_at_ms)
         return wake_at_ms
 

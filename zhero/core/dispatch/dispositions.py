@@ -130,21 +130,6 @@ class Dispositions:
             log.append(Unassigned(returned[::-1]))  # in reverse, because each job goes to the front of the queue
         drop_superseded(log, returned)
 
-    def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
-        """Apply the messages from workers that arrived while the shard was suspended for a failover.
-
-        Each message is either a job's result or a job that the worker sent back without starting it.
-        """
-        buffered, log.buffered_reports = log.buffered_reports, {}
-        returned: dict[Incarnation, list[JobId]] = {}
-        for job, (worker, report) in buffered.items():
-            if report is None:
-                returned.setdefault(worker, []).append(job)
-            else:
-                self.handle_reports(log, worker, [report], now_ms)
-        for worker, jobs in returned.items():
-            self.handle_returned(log, worker, jobs, now_ms)
-
     def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Handle jobs that are listed as assigned to `worker`, but were lost when the shard's primary changed.
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from ..jobs.shard import Shard
 from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.entries import BroadcastStarted, Done
 from ..schema.ids import JobId, child_job_id
 from ..schema.members import Incarnation
@@ -36,7 +37,7 @@ class FanOut:
         This method also gives a final status to each child job that its member can no longer run.
         """
         for log in self._shards.logs:
-            if log.is_frozen or not log.shard.has_broadcasts:
+            if log.role is not Role.SERVING or not log.shard.has_broadcasts:
                 continue
             wanted = log.shard.broadcast_work()
             self._member_list.match_workers(wanted)

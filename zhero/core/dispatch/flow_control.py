@@ -42,17 +42,17 @@ class FlowControl:
         if count:
             self.counts[primary] = count
 
-    def next_window(self, primary: Incarnation, *, is_closed: bool) -> int | None:
+    def next_window(self, primary: Incarnation, *, accepts_jobs: bool) -> int | None:
         """Return the new limit on how many jobs `primary` can assign to this node at once.
 
         Call this after some jobs of that primary have finished. None means that the limit is this node's number of
-        slots. `is_closed` is true if this node accepts no new jobs.
+        slots. `accepts_jobs` is false while this node is stopping.
         """
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
             return self.counts.get(primary, 0)
         local = self._member_list.local
-        return local.capacity if local.capacity > local.slots and not is_closed else None
+        return local.capacity if local.capacity > local.slots and accepts_jobs else None
 
     def throttle(self, primary: Incarnation) -> int:
         """Stop `primary` from assigning more jobs to this node. Return how many of its jobs this node currently has."""

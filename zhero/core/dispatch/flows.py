@@ -27,6 +27,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
 from ..schema.ids import JobId, step_id
 from ..schema.payloads import ENCODED_NONE
@@ -112,7 +113,7 @@ class WorkflowRunner:
         not process completely.
         """
         steps = log.shard.steps
-        if log.is_frozen or not self._has_all_jobs():
+        if log.role is not Role.SERVING or not self._has_all_jobs():
             self.resume_at_ms = None  # the engine calls this method again when the shard is usable
             return
         if not steps.deferred or self.resume_at_ms is None or now_ms >= self.resume_at_ms:

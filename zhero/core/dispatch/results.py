@@ -17,6 +17,7 @@ from functools import partial
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.events import DeadLetterDropped, JobFinished
 from ..schema.ids import JobId
@@ -115,7 +116,7 @@ class ReportRouter:
         log = self._shards.get(message.shard_id)
         if log is None:
             return
-        if log.is_frozen:
+        if log.role is not Role.SERVING:
             for report in message.reports:
                 _buffer_report(log, sender, report.job, report)
             return
@@ -167,7 +168,7 @@ class ReportRouter:
         log = self._shards.get(message.shard_id)
         if log is None:
             return
-        if log.is_frozen:
+        if log.role is not Role.SERVING:
             for job in message.jobs:
                 _buffer_report(log, sender, job, None)
         else:

@@ -22,6 +22,7 @@ from collections.abc import Container, Mapping
 
 from ...errors import Bug
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.events import TaskScheduled, TaskUnscheduled
@@ -81,7 +82,7 @@ class Scheduler:
     def _schedules(self) -> dict[str, ScheduleState]:
         """The schedules of the periodic tasks, by task name. Empty unless this node is acting as the elected leader."""
         log = self._shards.delayed
-        return {} if log is None or log.is_frozen else log.shard.schedules
+        return {} if log is None or log.role is not Role.SERVING else log.shard.schedules
 
     @property
     def _log(self) -> ShardLog:
@@ -90,7 +91,7 @@ class Scheduler:
         return log
 
     def _append(self, entry: Entry) -> None:
-        assert not self._log.is_frozen
+        assert self._log.role is Role.SERVING
         self._log.append(entry)
 
     # --- periodic tasks -------------------------------------------------------------------------------------------
@@ -137,7 +138,7 @@ class Scheduler:
     def process_pending(self, now_ms: int) -> None:
         """Apply the current task definitions to the schedules that this node has received from another leader."""
         log = self._shards.delayed
-        if log is not None and not log.is_frozen and log.shard.schedule_table.has_imports:
+        if log is not None and log.role is Role.SERVING and log.shard.schedule_table.has_imports:
             self.handle_tasks_changed(self._specs, now_ms)
 
     def _is_periodic(self, task: str) -> bool:
@@ -237,7 +238,7 @@ class Scheduler:
         If `run_schedules` is true, also enqueue the runs of periodic tasks that are due.
         """
         for log in self._shards:
-            due = [] if log.is_frozen else log.shard.take_due(now_ms, DUE_MAX_COUNT)
+            due = [] if log.role is not Role.SERVING else log.shard.take_due(now_ms, DUE_MAX_COUNT)
             if due:
                 log.append(Due(due))
         if run_schedules:
@@ -261,7 +262,7 @@ class Scheduler:
         self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
-        due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if not log.is_frozen])
+        due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if log.role is Role.SERVING])
         if not run_schedules:
             return due_at_ms
         return earliest(due_at_ms, *[schedule.due_at_ms for schedule in self._waiting_schedules()])

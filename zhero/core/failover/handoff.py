@@ -22,7 +22,7 @@ A node has at most two outgoing handoffs, and remembers at most `DUPLICATES_MAX_
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
 from itertools import chain
 
@@ -30,13 +30,15 @@ from ..dispatch.assignments import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
+from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId
+from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import earliest
@@ -57,18 +59,6 @@ ANNOUNCED_MAX_COUNT = 100
 
 The limit applies separately to local queues and to the delayed queue.
 """
-
-
-@dataclass(slots=True)
-class _OutgoingHandoff:
-    """A shard that this node is handing off to `successor`.
-
-    `on_done` is called with the id of the shard that has received the jobs, or with None if the handoff failed.
-    """
-
-    log: ShardLog
-    successor: Incarnation
-    on_done: Callable[[ShardId | None, int], None]
 
 
 @dataclass(slots=True)
@@ -151,7 +141,6 @@ class Handoffs:
             the elected leader.
         before_freeze: Called with a shard just before this node stops changing the shard in order to hand it off.
         on_handed_off: Called with each shard that a successor has accepted.
-        on_failed: Called with each shard whose handoff failed and that this node serves again.
     """
 
     def __init__(
@@ -167,7 +156,6 @@ class Handoffs:
         prepare_shard: Callable[[int], ShardLog],
         before_freeze: Callable[[ShardLog, int], None],
         on_handed_off: Callable[[ShardLog, int], None],
-        on_failed: Callable[[ShardLog, int], None],
     ) -> None:
         self._member_list = member_list
         self._shards = shards
@@ -180,31 +168,21 @@ class Handoffs:
         self._prepare_shard = prepare_shard
         self._before_freeze = before_freeze
         self._on_handed_off = on_handed_off
-        self._on_failed = on_failed
-        self._outgoing: dict[ShardId, _OutgoingHandoff] = {}
+        self._successors: dict[ShardName, Incarnation] = {}  # valid while the role is HANDING_OFF
+        self.refused_by: set[Incarnation] = set()  # the members that have refused a shard of this node
         self._incoming: dict[ShardId, _IncomingHandoff] = {}
         self._complete: list[tuple[Incarnation, ShardId, int]] = []  # source, shard, and arrival time of the last chunk
         self._check_at_ms: int | None = None
         self._duplicates: dict[ShardId, _DuplicateImport] = {}
-        self.is_closed = False  # this node is leaving and refuses handoffs
 
     @property
     def is_idle(self) -> bool:
         """Whether no shard handoff is in progress, and none is needed to remove duplicate jobs after a partition."""
-        return not (self._outgoing or self._incoming or self._complete or self._duplicates)
+        return not (self._shards.has_role(Role.HANDING_OFF) or self._incoming or self._complete or self._duplicates)
 
     @property
-    def has_outgoing(self) -> bool:
-        return bool(self._outgoing)
-
-    def is_handing_off(self, shard_id: ShardId) -> bool:
-        """Return whether the local shard is being handed off."""
-        return shard_id in self._outgoing
-
-    @property
-    def receiving(self) -> Collection[ShardId]:
-        """The ids of the shards that are being handed off to this node."""
-        return self._incoming.keys()
+    def _has_left(self) -> bool:
+        return self._member_list.lifecycle.stage is Stage.LEFT
 
     def contains_job(self, job: JobId) -> bool:
         """Return whether the job is in a shard that is moving between nodes.
@@ -212,7 +190,7 @@ class Handoffs:
         If so, a request for the job must be retried.
         """
         incoming = self._incoming.values()
-        frozen = (log.shard for log in self._shards if log.is_frozen)
+        frozen = (log.shard for log in self._shards if log.role is not Role.SERVING)
         return (
             any(job in source for source in frozen)
             or any(source.contains_job(job) for source in incoming)
@@ -221,20 +199,21 @@ class Handoffs:
 
     # --- source -------------------------------------------------------------------------------------------------------
 
-    def hand_off(
-        self, log: ShardLog, successor: Incarnation, on_done: Callable[[ShardId | None, int], None], now_ms: int
-    ) -> None:
-        """Stop changing a local shard, and send the shard to `successor`.
+    def hand_off(self, log: ShardLog, successor: Incarnation, now_ms: int) -> None:
+        """Stop serving a local shard, and send the shard to `successor`.
 
-        `on_done` is called with the id of the shard that has received the jobs, or with None if the handoff failed.
+        If the handoff fails, the role becomes VERIFYING, and `rejoin.py` decides what happens next.
         """
         self._takeover.finish_imports(now_ms)
         self._before_freeze(log, now_ms)
-        log.is_frozen = True
-        self._outgoing[log.id] = _OutgoingHandoff(log, successor, on_done)
-        if successor not in self._member_list:  # a successor that is not a member would never reply
-            self._fail(log.id, now_ms)
+        log.become(Role.HANDING_OFF)
+        self._offer(log, successor, now_ms)
+
+    def _offer(self, log: ShardLog, successor: Incarnation | None, now_ms: int) -> None:
+        if successor is None or successor not in self._member_list:  # Only a member would reply.
+            log.become(Role.VERIFYING)
             return
+        self._successors[log.name] = successor
         if self._replication.has_full_replica(log, successor):
             self._replication.flush(log, now_ms)
             self._outbox.send_reliable(
@@ -243,58 +222,27 @@ class Handoffs:
         else:
             send_shard(self._outbox, successor, log.id, log.shard, now_ms)
 
+    def _successor_of(self, log: ShardLog) -> Incarnation | None:
+        """Return the member to which a local shard is being handed off, or None."""
+        return self._successors[log.name] if log.role is Role.HANDING_OFF else None
+
     def handle_accepted(self, sender: Incarnation, message: HandoffAccepted, now_ms: int) -> None:
-        handoff = self._outgoing.get(message.shard_id)
-        if handoff is None or handoff.successor != sender:
-            return
-        del self._outgoing[message.shard_id]
-        self._replication.retire(handoff.log)
-        self._assignments.handle_shard_moved(ShardMoved(message.shard_id, message.into))
-        self._on_handed_off(handoff.log, now_ms)
-        handoff.on_done(message.into, now_ms)
+        log = self._shards.get(message.shard_id)
+        if log is not None and self._successor_of(log) == sender:
+            log.become(Role.RETIRED)
+            self._replication.retire(log)
+            self._assignments.handle_shard_moved(ShardMoved(message.shard_id, message.into))
+            self._on_handed_off(log, now_ms)
 
     def handle_refused(self, sender: Incarnation, message: HandoffRefused, now_ms: int) -> None:
-        handoff = self._outgoing.get(message.shard_id)
-        if handoff is None or handoff.successor != sender:
+        log = self._shards.get(message.shard_id)
+        if log is None or self._successor_of(log) != sender:
             return
         if message.lacks_replica:
-            send_shard(self._outbox, sender, message.shard_id, handoff.log.shard, now_ms)
+            send_shard(self._outbox, sender, log.id, log.shard, now_ms)
         else:
-            self._fail(message.shard_id, now_ms)
-
-    def _fail(self, shard_id: ShardId, now_ms: int) -> None:
-        handoff = self._outgoing.pop(shard_id)
-        handoff.log.is_frozen = False
-        into = self._assignments.moves.resolve(shard_id)
-        if (
-            into != shard_id
-            and into.primary in self._member_list
-            and into.primary not in (handoff.successor, self._member_list.local.incarnation)
-        ):
-            self.hand_off(handoff.log, into.primary, handoff.on_done, now_ms)  # the successor has passed its shard on
-            return
-        handoff.on_done(None, now_ms)
-        if not handoff.log.is_frozen:  # otherwise `on_done` has frozen it to verify it again
-            self._assignments.resume_shard(handoff.log.id)
-            self.rename_if_moved(handoff.log)
-            self._on_failed(handoff.log, now_ms)
-
-    def rename_if_moved(self, log: ShardLog) -> None:
-        """Give a local shard a new id if other members wrongly believe that the shard has moved to another node.
-
-        This happens if another node took the shard over and then died or left. The new id is announced to all members,
-        so that they accept this node as the shard's primary again.
-        """
-        old_id = log.id
-        into = self._assignments.moves.resolve(old_id)
-        if into == old_id:
-            return
-        self._replication.restart(log)
-        log.term = (max(log.term, into.term) if log.name == "delayed" else log.term) + 1
-        moved = ShardMoved(old_id, log.id)
-        for member in self._member_list.others:
-            self._outbox.send_reliable(member.incarnation, moved)
-        self._assignments.handle_shard_moved(moved)
+            self.refused_by.add(sender)
+            log.become(Role.VERIFYING)
 
     # --- successor ----------------------------------------------------------------------------------------------------
 
@@ -342,7 +290,7 @@ class Handoffs:
         complete, self._complete, self._check_at_ms = self._complete, [], None
         for sender, shard_id, since_ms in complete:
             target = self._shards.own if shard_id.name == "own" else self._shards.delayed
-            if target is not None and target.is_frozen and not self.is_closed:
+            if target is not None and target.role is not Role.SERVING and not self._has_left:
                 if self._must_break_cycle(target, sender):
                     del self._incoming[shard_id]
                     self._outbox.send_reliable(sender, HandoffRefused(shard_id))
@@ -350,7 +298,7 @@ class Handoffs:
                     self._complete.append((sender, shard_id, since_ms))
             elif (
                 may_wait
-                and not self.is_closed
+                and not self._has_left
                 and now_ms < since_ms + WORKER_WAIT_MS
                 and self._has_unknown_worker(shard_id)
             ):
@@ -383,7 +331,7 @@ class Handoffs:
         """
         incoming = self._incoming.get(shard_id)
         becomes_owner = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._member_list
-        if incoming is None or self.is_closed or not becomes_owner:
+        if incoming is None or self._has_left or not becomes_owner:
             return False
         if incoming.merge is None:
             if len(incoming) <= self._shards.own.shard.limits.at_once_count:
@@ -408,21 +356,21 @@ class Handoffs:
         A node does not accept a shard while it is handing off its own. Nodes that hand off their shards to each other
         in a cycle would therefore wait for ever, unless one of them refuses.
         """
-        handoff = self._outgoing.get(log.id)
+        successor = self._successor_of(log)
         # A node refuses only if its incarnation is higher than the sender's. Every cycle contains such a node, so every
         # cycle is broken.
-        if handoff is None or self._member_list.local.incarnation <= sender:
+        if successor is None or self._member_list.local.incarnation <= sender:
             return False
         # Both nodes of a two-node cycle can detect the cycle. In a longer cycle, each node sees only its two
         # neighbours, so it assumes a cycle if both neighbours are leaving.
-        neighbours = self._member_list.get(sender), self._member_list.get(handoff.successor)
-        return handoff.successor == sender or all(member is not None and member.is_leaving for member in neighbours)
+        neighbours = self._member_list.get(sender), self._member_list.get(successor)
+        return successor == sender or all(member is not None and member.is_leaving for member in neighbours)
 
     def _accept(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> None:
         incoming = self._incoming.pop(shard_id, None)
         if incoming is None or sender not in self._member_list:
             return
-        target = None if self.is_closed else self._choose_target(shard_id, incoming.log)
+        target = None if self._has_left else self._choose_target(shard_id, incoming.log)
         if target is None:
             self._outbox.send_reliable(sender, HandoffRefused(shard_id))
             return
@@ -478,7 +426,7 @@ class Handoffs:
         imported = [
             moved_id
             for moved_id in moved_shards
-            if moved_id.primary.node == own.primary.node or (latest(moved_id) == own.id and not own.is_frozen)
+            if moved_id.primary.node == own.primary.node or (latest(moved_id) == own.id and own.role is Role.SERVING)
         ]
         imported = [moved_id for moved_id in imported if moved_id not in self._assignments.moves.partial]
         local = self._member_list.local.incarnation
@@ -488,7 +436,7 @@ class Handoffs:
             if moved_id.name == "delayed" and latest(moved_id).primary == local
         ]
         delayed_log = self._shards.delayed
-        if delayed_log is not None and delayed_log.is_frozen:
+        if delayed_log is not None and delayed_log.role is not Role.SERVING:
             delayed_ids = []  # the shard's future id is not known yet
         for shard_id in (*imported[-ANNOUNCED_MAX_COUNT:], *delayed_ids[-ANNOUNCED_MAX_COUNT:]):
             self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
@@ -540,11 +488,11 @@ class Handoffs:
             elif (
                 into != duplicate.last_offered_to
                 and into.primary in self._member_list
-                and not own.is_frozen
-                and not self.is_closed
+                and own.role is Role.SERVING
+                and not self._has_left
             ):
                 duplicate.last_offered_to = into
-                self.hand_off(own, into.primary, lambda into, at_ms: None, now_ms)
+                self.hand_off(own, into.primary, now_ms)
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
@@ -554,25 +502,15 @@ class Handoffs:
         Each handoff to that member fails or is redirected to another member. Each handoff from that member is
         discarded.
         """
-        current = self._member_list.current_incarnation(incarnation)
-        for shard_id, handoff in list(self._outgoing.items()):
-            if handoff.successor == incarnation and current is not None:
-                # the process has rejoined and may already have the shard, so send it there again
-                del self._outgoing[shard_id]
-                self.hand_off(handoff.log, current, handoff.on_done, now_ms)
-            elif handoff.successor == incarnation:
-                self._fail(shard_id, now_ms)
+        self.refused_by.discard(incarnation)
+        for log in self._shards:
+            if self._successor_of(log) == incarnation:
+                # If the process has rejoined, it may already have the shard, so send the shard there again.
+                self._offer(log, self._member_list.current_incarnation(incarnation), now_ms)
         self._complete = [entry for entry in self._complete if entry[0] != incarnation]
         self._incoming = {shard_id: item for shard_id, item in self._incoming.items() if item.sender != incarnation}
 
-    def reset_after_rejoin(self, now_ms: int) -> None:
-        """Abandon all shard handoffs after this node has rejoined the cluster.
-
-        The shards that this node was handing off become writable again.
-        """
-        # The connections to other members were reset, so messages of these handoffs may have been lost.
+    def reset_after_rejoin(self) -> None:
+        """Discard the incoming handoffs after this node has rejoined, because its connections were reset."""
         self._incoming.clear()
         self._complete.clear()
-        outgoing, self._outgoing = self._outgoing, {}
-        for handoff in outgoing.values():
-            handoff.log.is_frozen = False

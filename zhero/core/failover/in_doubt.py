@@ -18,6 +18,7 @@ from __future__ import annotations
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.entries import Done
 from ..schema.ids import JobId, NodeId
 from ..schema.values import JobState, Outcome, Status
@@ -90,7 +91,7 @@ class InDoubtJobs:
         for node, since_ms in self._returned_at_ms.items():
             if now_ms >= since_ms + HANDOFF_WAIT_MS:
                 for log in logs:
-                    if not log.is_frozen:
+                    if log.role is Role.SERVING:
                         finish_in_doubt_as_lost(log, node, now_ms)
 
     def deadline_ms(self) -> int | None:

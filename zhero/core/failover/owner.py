@@ -19,10 +19,12 @@ from collections.abc import Callable, Mapping
 
 from ..jobs.shard import Shard
 from ..limits import Limits
+from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.events import OwnerChanged
 from ..schema.members import Incarnation, ShardId
@@ -77,7 +79,6 @@ class Ownership:
         self._ownerless_since_ms = 0
         self._pending_claim_at_ms: int | None = None
         self._needs_announcement = False  # this node has become the owner and has not announced it yet
-        self.is_closed = False  # this node is leaving
         self.awaits_previous_owner = False  # there was an owner before the restart, and it may return
 
     @property
@@ -91,7 +92,7 @@ class Ownership:
 
     @property
     def is_local(self) -> bool:
-        return self._shards.delayed is not None and not self._shards.delayed.is_frozen
+        return self._shards.delayed is not None and self._shards.delayed.role is Role.SERVING
 
     @property
     def is_idle(self) -> bool:
@@ -102,7 +103,7 @@ class Ownership:
         return (
             current.primary != self._member_list.local.incarnation
             if log is None
-            else current == log.id and not log.is_frozen
+            else current == log.id and log.role is Role.SERVING
         )
 
     # --- changes of owner ---------------------------------------------------------------------------------------------
@@ -112,7 +113,7 @@ class Ownership:
 
         Other nodes do not see the shard yet.
         """
-        log = ShardLog(Shard("delayed", self._member_list.local.incarnation, term, self._limits), term)
+        log = ShardLog(Shard("delayed", self._member_list.local.incarnation, term, self._limits), term, Role.PREPARING)
         self._shards.prepare(log)
         return log
 
@@ -133,6 +134,7 @@ class Ownership:
         log.term = max(term, self._max_term + 1)
         log.shard.epoch = max(log.shard.epoch, log.term)
         log.peer_count = len(self._member_list.peers)  # so that even the first imported job waits for replication
+        log.become(Role.SERVING)
         self._needs_announcement = True
         return self._shards.activate(log)
 
@@ -251,12 +253,12 @@ class Ownership:
         current = self._delayed_shard_id
         if log is not None:
             must_yield = current is not None and current != log.id and current.primary in self._member_list
-            if must_yield and not log.is_frozen and current is not None and current.primary != local.incarnation:
-                transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)
+            if must_yield and log.role is Role.SERVING and current is not None and current.primary != local.incarnation:
+                transfer.hand_off(log, current.primary, now_ms)
             elif (
                 current is None
                 and not self._needs_announcement
-                and not log.is_frozen
+                and log.role is Role.SERVING
                 and log.primary == local.incarnation
             ):
                 self.resume(now_ms)  # the other owner died before the handoff
@@ -264,7 +266,7 @@ class Ownership:
             if self._may_claim(now_ms) and not takeover.is_pending("delayed"):
                 self.become_owner(self._max_term + 1)
                 self.announce_if_new(now_ms)
-            elif now_ms < self._claim_at_ms() and not self.is_closed:
+            elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
                 self._pending_claim_at_ms = self._claim_at_ms()
         elif current.primary != local.incarnation:
             owner = self._member_list.get(current.primary)
@@ -294,7 +296,11 @@ class Ownership:
         )
 
     def _may_claim(self, now_ms: int) -> bool:
-        is_allowed = self._majority.has_lease and not self.is_closed and not self.awaits_previous_owner
+        is_allowed = (
+            self._majority.has_lease
+            and self._member_list.lifecycle.stage in SERVING_STAGES
+            and not self.awaits_previous_owner
+        )
         return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:

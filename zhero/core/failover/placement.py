@@ -12,7 +12,7 @@ departs, this node rejoins, or a shard moves.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from ..dispatch.assignments import Assignments
@@ -25,6 +25,7 @@ from ..membership.member_list import DepartedMember, Member, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, ShardId
@@ -42,7 +43,6 @@ from ..schema.timestamps import earliest
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
 from .owner import VERIFY_AFTER_PAUSE_MS, Ownership
-from .phases import Phase
 from .reconcile import reassign_after_rejoin, requeue_jobs_of
 from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
@@ -79,8 +79,6 @@ class Placement:
         self._replicas = replicas
         self._assignments = assignments
         self._dispatcher = dispatcher
-        self._dispositions = dispositions
-        self._on_resumed = on_resumed
         self.ownership = Ownership(
             member_list, shards, majority, limits, outbox, assignments.moves.destinations, on_owner_changed
         )
@@ -96,7 +94,6 @@ class Placement:
             self.ownership.prepare_shard,
             dispatcher.return_unsent,
             on_handed_off,
-            self._resume_after_failed_handoff,
         )
         self.rejoin = Rejoin(
             *(
@@ -149,7 +146,7 @@ class Placement:
         self._assignments.forget_primary(incarnation, current)
         self._dispatcher.forget_member(incarnation)
         for log in self._shards:
-            if log.is_frozen:
+            if log.role is not Role.SERVING:
                 continue
             if current is None:
                 requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))
@@ -165,7 +162,7 @@ class Placement:
         self.takeover.finish_imports(now_ms)
         self._assignments.reset_after_rejoin(previous)
         self._dispatcher.reset_after_rejoin(previous)
-        self.handoffs.reset_after_rejoin(now_ms)
+        self.handoffs.reset_after_rejoin()
         self._queries.reset_after_rejoin()
         self.takeover.reset_after_rejoin()
 
@@ -177,9 +174,10 @@ class Placement:
             queue.
         """
         self._queries.extend_after_pause(paused_ms, now_ms)
-        if paused_ms < VERIFY_AFTER_PAUSE_MS or not self.ownership.is_local:
+        log = self._shards.delayed
+        if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role is not Role.SERVING:
             return False
-        self.rejoin.verify_ownership(now_ms)
+        self.rejoin.verify(log, now_ms)
         return True
 
     # --- shards -------------------------------------------------------------------------------------------------------
@@ -199,18 +197,11 @@ class Placement:
             self.ownership.handle_shard_moved(
                 message.shard_id, self._assignments.moves.resolve(message.shard_id), now_ms
             )
-        if local_log is not None and not local_log.is_frozen:
+        if local_log is not None and local_log.role is Role.SERVING:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
             # newer.
-            self.handoffs.hand_off(local_log, message.into.primary, lambda into, at_ms: None, now_ms)
-
-    def _resume_after_failed_handoff(self, log: ShardLog, now_ms: int) -> None:
-        """Resume a shard whose handoff failed."""
-        # The workers never knew that the shard was frozen, so they do not repeat their reports.
-        self._dispositions.apply_buffered_reports(log, now_ms)
-        self.takeover.requeue_orphans(log, now_ms)
-        self._on_resumed(log, now_ms)
+            self.handoffs.hand_off(local_log, message.into.primary, now_ms)
 
     def _handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
         self._recall_move(sender, message)
@@ -255,29 +246,6 @@ class Placement:
             return None
         return self.ownership.become_owner(shard_id.term + 1, prepared)
 
-    def phases(self, *, is_recovering: bool) -> Iterator[tuple[ShardId, Phase]]:
-        """Yield each shard of which this node has a copy, together with the shard's failover phase on this node.
-
-        Args:
-            is_recovering: Whether this node has restarted and still waits for the members that its journal lists.
-        """
-        for log in self._shards:
-            if not log.is_frozen:
-                yield log.id, Phase.SERVING
-            elif self.handoffs.is_handing_off(log.id):
-                yield log.id, Phase.GIVING
-            elif self.rejoin.is_verifying(log.id):
-                yield log.id, Phase.VERIFYING
-            else:
-                is_from_journal = is_recovering and log.primary.boot != self._member_list.local.incarnation.boot
-                yield log.id, Phase.RECOVERED if is_from_journal else Phase.RETIRED
-        for shard_id, replica in self._replicas:
-            replica_phase = Phase.FOLLOWING if replica.is_in_sync else Phase.LOADING
-            yield shard_id, self.takeover.phase(shard_id) or replica_phase
-        for shard_id in self.handoffs.receiving:
-            if shard_id not in self._replicas:  # otherwise it was reported above as a replica
-                yield shard_id, Phase.RECEIVING
-
     # --- time -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
@@ -307,7 +275,7 @@ class Placement:
             and self.handoffs.is_idle
             and self._queries.is_idle
             and self._in_doubt.is_idle
-            and not self.rejoin.is_in_progress
+            and not self._shards.has_role(Role.VERIFYING)
         )
 
     def deadline_ms(self) -> int | None:

@@ -41,10 +41,12 @@ from ..dispatch.assignments import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
+from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import DepartedMember, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.events import JobsInDoubt, TakeoverCompleted
 from ..schema.ids import JobId, NodeId
@@ -55,7 +57,6 @@ from ..schema.timestamps import earliest
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState, RunReport
 from .in_doubt import jobs_in_doubt
-from .phases import Phase
 from .reconcile import adopt_reported, pinned_members, reassign_after_rejoin, requeue_jobs_of
 from .recovery_query import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
 from .returns import send_shard
@@ -177,7 +178,6 @@ class Takeover:
             QUERY_TIMEOUT_MS + majority.takeover_delay_ms if majority.is_enabled else 0
         )
         self._deferred_queries: list[tuple[Incarnation, QueryAssignments]] = []
-        self.is_closed = False  # this node is leaving
         self.skips_graceful_leavers = (
             False  # this node is leaving, and its journal keeps the replicas of members that left
         )
@@ -191,8 +191,8 @@ class Takeover:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no takeover is in progress or expected, no query awaits an answer, and this node is not leaving."""
-        return not (self._pending or self._imports or self._deferred_queries or self.expected or self.is_closed)
+        """Whether no takeover is in progress or expected, and no query awaits an answer."""
+        return not (self._pending or self._imports or self._deferred_queries or self.expected)
 
     def contains_job(self, job: JobId) -> bool:
         """Return whether `job` is in a local replica that has lost its primary and is still waiting for a takeover."""
@@ -302,7 +302,7 @@ class Takeover:
 
         Also try again to answer the queries that this node has postponed.
         """
-        if self.is_closed:
+        if self._member_list.lifecycle.stage not in SERVING_STAGES:
             self.finish_imports(now_ms)
         for shard_import in [
             shard_import for shard_import in self._imports.values() if not shard_import.is_fully_merged
@@ -381,22 +381,7 @@ class Takeover:
             return True  # the primary has rejoined and will verify the shard; a new process might not
         target = self._shards.own if shard_id.name == "own" else self._shards.delayed
         # A frozen target may be about to move, and jobs imported into it now would be lost.
-        return target is not None and target.is_frozen
-
-    def phase(self, shard_id: ShardId) -> Phase | None:
-        """Return the phase that the takeover of a shard has reached, or None if no takeover is expected."""
-        pending = self._pending.get(shard_id)
-        if shard_id in self._imports:
-            return Phase.ABSORBING
-        if pending is None:
-            return Phase.EXPECTING if shard_id in self.expected else None
-        if pending.returned_to is not None or pending.sent_to is not None:
-            return Phase.RETURNED
-        if pending.query_result is not None:
-            return Phase.FENCED
-        if self._queries.is_in_progress(shard_id):
-            return Phase.ASKING
-        return Phase.AGREEING if pending.elected is None else Phase.DEFERRING
+        return target is not None and target.role is not Role.SERVING
 
     def blocked_nodes(self) -> list[NodeId]:
         """Return the former primaries whose shards this node is taking over, if the takeover is blocked."""
@@ -699,7 +684,7 @@ class Takeover:
         """Handle a member's list of assigned jobs that arrives late, when the shard already has a new primary."""
         self.finish_imports(now_ms, query.shard_id)
         target = self._shards.get(self._assignments.moves.resolve(query.shard_id))
-        if target is None or target.is_frozen:
+        if target is None or target.role is not Role.SERVING:
             return
         assignments = query.assignments.get(sender, [])
         assigned_by_worker = self._assigned_at_import.get(query.shard_id, {}).get(sender, [])

@@ -23,6 +23,7 @@ from ..schema.gossip import PROTOCOL
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.values import Pause, TaskSpec, WorkKey
+from .lifecycle import Lifecycle
 from .pauses import ParamsMatcher, Pauses, never_matches
 
 LARGE_CLUSTER_COUNT = 16
@@ -139,6 +140,7 @@ class MemberList:
 
     Attributes:
         local: The entry of this node.
+        lifecycle: Whether this node is running or leaving.
         members: The live members by incarnation, starting with this node.
         others: The live members except this node, sorted by incarnation. Each change creates a new list object, so it
             is safe to remove members during an iteration.
@@ -150,6 +152,7 @@ class MemberList:
 
     def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
         self.pauses = Pauses(matches)
+        self.lifecycle = Lifecycle()
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(
             local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1, protocol=PROTOCOL

@@ -12,19 +12,21 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import field
 
+from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.lineage import log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..schema.constraints import LimitSpec
-from ..schema.entries import Entry, Put, Revived
+from ..schema.entries import Entry, PrimaryRejoined, Put, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import AppendEntries
 from ..schema.payloads import params_bytes
 from ..schema.records import Chunk
 from ..schema.values import RunReport
+from .roles import Role, checked_transition
 
 MERGED_MAX_COUNT = 1_000
 """Maximum number of jobs in a log entry that combines several enqueue calls."""
@@ -73,9 +75,9 @@ class ShardLog:
     """A shard that this node serves as primary, together with the replication state of the shard's log.
 
     Attributes:
-        is_frozen: Whether the shard must not be changed, because another node may be its primary now.
-        buffered_reports: The job results that arrived while `is_frozen` was set, as (worker, result) pairs. A result of
-            None means that the worker returned the job without starting it.
+        role: Whether this node serves the shard, and otherwise why not. Change it only with `become`.
+        buffered_reports: The job results that arrived while the shard was not served, as (worker, result) pairs. A
+            result of None means that the worker returned the job without starting it.
         is_strict: Whether a log entry is committed only after every in-sync backup has acknowledged it. This is true if
             `partition="majority"` is set.
         on_append: A callback that receives each new log entry and its index. A `Put` entry can still get more jobs
@@ -91,28 +93,28 @@ class ShardLog:
         "chosen_replica_counts",
         "commit_waiters",
         "id",
-        "is_frozen",
         "is_strict",
         "journal_is_late",
         "journaled_index",
         "name",
         "on_append",
         "peer_count",
+        "role",
         "shard",
         "snapshots",
         "unjournaled_entries",
         "unsent_entries",
     )
 
-    def __init__(self, shard: Shard, term: int = 1) -> None:
+    def __init__(self, shard: Shard, term: int = 1, role: Role = Role.SERVING) -> None:
         self.shard = shard
+        self.role = role
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.primary, term)
         self._log_id = log_id_of(self.id)
         self.backups: dict[Incarnation, BackupState] = {}
         self.peer_count = 0  # number of members that could be backups
         self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
-        self.is_frozen = False
         self.buffered_reports: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
         # This ensures that one side of a network partition never starts a job that the other side has no record of.
         self.is_strict = shard.limits.majority
@@ -160,8 +162,19 @@ class ShardLog:
         """The index of the last entry."""
         return self.shard.last_index
 
+    def become(self, role: Role) -> None:
+        """Change this node's role for the shard. Raise `Bug` if the change is not legal."""
+        self.role = checked_transition(self.role, role, self.id)
+
     def append(self, entry: Entry) -> None:
-        """Apply `entry` to the shard, and queue it for the backups and the journal."""
+        """Apply `entry` to the shard, and queue it for the backups and the journal.
+
+        Raises:
+            Bug: Another node may be the primary now, and would never learn of the entry.
+        """
+        # `PrimaryRejoined` only renames this node, which a node must do before it verifies its role.
+        if self.role is not Role.SERVING and self.role is not Role.PREPARING and type(entry) is not PrimaryRejoined:
+            raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
         if type(entry) is Put or type(entry) is Revived:
             entry.log_id = self._log_id
         for snapshot in self.snapshots:
@@ -401,8 +414,16 @@ class LocalShards:
         """
         for log in self.logs:
             if log.id == shard_id:
-                return None if log.is_frozen else log
+                return log if log.role is Role.SERVING else None
         return None
+
+    def has_role(self, role: Role) -> bool:
+        """Return whether this node has the given role for any of its shards."""
+        return self.own.role is role or (self.delayed is not None and self.delayed.role is role)
+
+    def of_kind(self, name: ShardName) -> ShardLog | None:
+        """Return this node's own shard or the delayed shard. Return None if the node has no delayed shard."""
+        return self.own if name == "own" else self.delayed
 
     def find_job(self, job: JobId) -> ShardLog | None:
         """Return the log whose shard has `job` as a live job or a dead letter, or None."""

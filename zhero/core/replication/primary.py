@@ -20,6 +20,7 @@ from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
 from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
+from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..schema.effects import Outbox
@@ -82,7 +83,7 @@ class Replicator:
         self._reported_degraded = 0
         self._degraded_since_ms: int | None = None
         self._chosen_at_ms = 0
-        self.is_closed = False  # if true, this node has left the cluster
+        self._lifecycle = member_list.lifecycle
 
     def handle_ack(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
         """Record how far a backup has replicated a shard, or that it has dropped its replica."""
@@ -124,7 +125,7 @@ class Replicator:
         """
         has_progressed = False
         self._chosen_at_ms = now_ms
-        if self.is_closed:
+        if self._lifecycle.stage is Stage.LEFT:
             return False
         for log in list(self._shards):
             if log.primary != self._member_list.local.incarnation:
@@ -472,7 +473,7 @@ class Replicator:
     def is_steady(self) -> bool:
         """Whether replication is healthy: all backups are in sync, and no job is known to have too few replicas."""
         is_reported = not self._reported_degraded and self._degraded_since_ms is None
-        return is_reported and not self.is_closed and all(map(self._is_steady, self._shards))
+        return is_reported and self._lifecycle.stage is not Stage.LEFT and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
         """Return whether a shard's replication is healthy.
@@ -500,7 +501,7 @@ class Replicator:
         """
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + DEGRADED_REPORT_MS
         for log in self._shards.logs:
-            if self.is_closed or log.primary != self._member_list.local.incarnation:
+            if self._lifecycle.stage is Stage.LEFT or log.primary != self._member_list.local.incarnation:
                 continue
             for backup in log.backups.values():
                 if backup.ack_due_since_ms and backup.ack_due_since_ms + SLOW_ACK_MS > self._chosen_at_ms:

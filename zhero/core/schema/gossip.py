@@ -12,13 +12,14 @@ from ..lazy_dataclass import dataclass
 from .members import Incarnation, MemberInfo, MemberUpdate
 from .values import Pause, TaskSpec
 
-PROTOCOL = 2
+PROTOCOL = 3
 """The protocol version of this release.
 
 Each protocol version adds message fields and log entries that earlier releases do not understand:
 
 Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced` and `CheckpointSaved`.
 Version 2 added `AssignJobs.after_index`.
+Version 3 added the types that a node sends only to members with at least this version.
 """
 OLDEST_PROTOCOL = 2
 """The oldest protocol version that this node supports, which is the version of the previous release.

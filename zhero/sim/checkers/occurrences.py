@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from ...core.replication.roles import Role
 from ...core.schema.entries import Imported, ScheduleAdvanced
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
@@ -206,7 +207,7 @@ class OccurrenceChecker:
         if not self._due_times or node.started_at_us < self._blackout_at_us:
             return
         delayed = node.engine.shards.delayed
-        if delayed is None or delayed.is_frozen:
+        if delayed is None or delayed.role is not Role.SERVING:
             return
         due_times, self._due_times = self._due_times, {}
         if not self._fault_history.only_clean_blackouts(self._blackout_at_us - _FAULT_WINDOW_US):

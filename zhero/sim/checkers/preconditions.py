@@ -12,6 +12,7 @@ wait for the harm.
 
 from __future__ import annotations
 
+from ...core.replication.roles import Role
 from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import Imported, Orphaned
 from ...core.schema.events import DeathCause, PeerDied, PeerJoined
@@ -50,7 +51,7 @@ class PreconditionChecker:
         for effect in step.effects:
             for run in effect.runs if isinstance(effect, Start) else ():
                 primary = node.engine.shards.find_job(run.job)
-                if primary is not None and not primary.is_frozen:
+                if primary is not None and primary.role is Role.SERVING:
                     raise InvariantViolation(
                         f"P2: {node.address} started a job before peers confirmed its membership", run.job
                     )

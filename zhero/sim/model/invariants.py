@@ -3,7 +3,6 @@
 Each checker receives the steps of one node in order, and raises `InvariantViolation` if something is wrong:
 
 - `EngineChecker` runs the engine's own consistency checks.
-- `PhaseChecker` verifies the failover phase transitions of each shard.
 - `ReplicaChecker` rebuilds each shard from its log entries, as a backup would.
 - `FairnessChecker` verifies that jobs are assigned in order and that none starves.
 - `ShutdownChecker` verifies graceful shutdown.
@@ -20,7 +19,6 @@ from typing import Protocol
 
 from ...core.draining import LINGER_MS, STOP_MS
 from ...core.engine import Engine
-from ...core.failover.phases import PhaseTracker
 from ...core.jobs.shard import Shard
 from ...core.jobs.snapshot import export_all, export_schedules
 from ...core.limits import Limits
@@ -106,22 +104,6 @@ class EngineChecker:
             self._engine.check()
         except Bug as bug:
             raise InvariantViolation(f"the engine's consistency check failed: {bug}") from bug
-
-
-class PhaseChecker:
-    """A checker that verifies that each shard makes only the failover transitions in `core/failover/phases.py`."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        self._page = PhaseTracker()
-
-    def after_step(self, step: TraceStep) -> None:
-        if step.has_more:
-            return
-        try:
-            self._page.observe(self._engine.phases(), self._engine.moved_shards, step.now_ms)
-        except Bug as bug:
-            raise InvariantViolation(f"a shard is in an invalid failover phase: {bug}") from bug
 
 
 class ReplicaChecker:

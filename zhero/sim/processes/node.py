@@ -47,7 +47,6 @@ from ..environment.network import SimNetwork
 from ..model.invariants import (
     EngineChecker,
     FairnessChecker,
-    PhaseChecker,
     QueryChecker,
     ReplicaChecker,
     ShutdownChecker,
@@ -201,7 +200,6 @@ class SimNode:
         self.checkers: list[StepChecker] = [
             self.observed,
             self._engine_checker,
-            PhaseChecker(self.engine),
             self._replica_checker,
         ]
         self._uses_model = simulation.uses_model

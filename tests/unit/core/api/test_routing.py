@@ -10,6 +10,7 @@ from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.api.routing import UNSURE_MS
 from zhero.core.failover.owner import VERIFY_AFTER_PAUSE_MS
 from zhero.core.limits import PROFILES, Limits
+from zhero.core.replication.roles import Role
 from zhero.core.schema.ids import JobId, keyed_id, occurrence_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
@@ -321,7 +322,7 @@ def test_leader_answers_a_result_request_after_it_recovers_from_a_stall() -> Non
     a.blocked_since_ms = None
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.is_frozen
+    assert a.engine.shards.delayed.role is not Role.SERVING
     ref = a.ask(AwaitResult(job))
     cluster.run(UNSURE_MS + 5_000)
     b.blocked_since_ms = None

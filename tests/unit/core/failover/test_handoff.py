@@ -969,8 +969,8 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
                 replica.has_all_results = False
     ref = source.ask(Leave(10_000))
     successors = [peer for peer in living(cluster) if peer is not source]
-    cluster.until(lambda: any(list(handoffs(peer).receiving) for peer in successors))
-    (successor,) = (peer for peer in successors if list(handoffs(peer).receiving))
+    cluster.until(lambda: any(not handoffs(peer).is_idle for peer in successors))
+    (successor,) = (peer for peer in successors if not handoffs(peer).is_idle)
     cluster.run(2)
     assert successor.engine.shards.delayed is None
     if killed != "none":

@@ -8,6 +8,7 @@ from tests.unit.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.draining import DEADLINE_EXTENSION_MS
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero.core.failover.takeover import Takeover
+from zhero.core.replication.roles import Role
 from zhero.core.schema.entries import Done
 from zhero.core.schema.messages import ShardMoved
 from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, JobResult, Leave
@@ -61,7 +62,7 @@ def test_finished_jobs_are_not_repeated_if_the_leader_leaves_right_after_a_stall
     wake(a)
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.is_frozen
+    assert a.engine.shards.delayed.role is not Role.SERVING
     a.ask_and_wait(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     cluster.run(30_000)
@@ -113,9 +114,9 @@ def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> 
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     cluster.run(1)
-    assert log.is_frozen
+    assert log.role is not Role.SERVING
     cluster.run(500)
-    assert not log.is_frozen
+    assert log.role is Role.SERVING
     assert log.id == name
     assert {
         incarnation: backup_state.acked_index for incarnation, backup_state in log.backups.items()
@@ -133,7 +134,7 @@ def test_leader_that_was_stalled_confirms_its_role_before_scheduling_a_new_task(
     a.do(a.engine.tick)
     log = a.engine.shards.delayed
     assert log is not None
-    assert log.is_frozen
+    assert log.role is not Role.SERVING
     a.define(TICK)  # before the recovery query has finished
     assert "tick" not in log.shard.schedules
     cluster.run(3_000)
@@ -156,7 +157,7 @@ def test_stalled_leader_resumes_with_a_new_term_if_its_successor_died() -> None:
     wake(a)
     cluster.run(3_000)
     assert a.engine.shards.delayed is queue
-    assert not queue.is_frozen
+    assert queue.role is Role.SERVING
     assert queue.id.term > name.term + 1
 
 
@@ -169,7 +170,7 @@ def test_job_results_are_not_lost_while_the_leader_recovers_from_a_stall() -> No
     wake(a)
     cluster.run(900)  # all runs have finished, but the owner still waits for c
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.is_frozen
+    assert a.engine.shards.delayed.role is not Role.SERVING
     wake(c)
     assert a.outcomes(jobs, within_ms=1_000) == {"succeeded": 12}
     assert len(cluster.runs_of(jobs)) == 12

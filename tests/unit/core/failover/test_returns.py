@@ -15,6 +15,7 @@ from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
+from zhero.core.replication.roles import Role
 from zhero.core.schema.events import TakeoverCompleted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
@@ -60,7 +61,11 @@ def primaries(cluster: Cluster, jobs: list[JobId]) -> set[str]:
         peer.name
         for peer in cluster.peers.values()
         if peer.running
-        and any(not shard_log.is_frozen and job in shard_log.shard for shard_log in peer.engine.shards for job in jobs)
+        and any(
+            shard_log.role is Role.SERVING and job in shard_log.shard
+            for shard_log in peer.engine.shards
+            for job in jobs
+        )
     }
 
 
