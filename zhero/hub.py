@@ -404,6 +404,8 @@ class Hub(ScheduleApi):
     async def resume(self, name: str | Task, where: Mapping[str, Any] | None = None) -> bool:
         """Undo a call of `pause`, so that the waiting jobs of the task can start.
 
+        If there was no such call, lift the pauses that `TooMany` has set on the task's limits.
+
         Args:
             name: A task or its name.
             where: The same argument values that were passed to `pause`.

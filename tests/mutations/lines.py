@@ -287,19 +287,19 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- limits ---
     "an assignment needs no free permit": LineMutation(
-        "P3", "jobs.limiter", "if full_pool is None and not pool.has_permit(job, self._now_ms):", "if False:", "limited"
+        "P3", "jobs.limiter", "if not pool.has_permit(lane.work_class, self._now_ms):", "if False:", "limited"
     ),
     "a job that waits for a retry is overtaken": LineMutation(
-        "P3", "jobs.limiter", "if will_retry and pool.limit.in_order:", "if False:", "limited"
+        "P3", "jobs.limiter", "        if not will_retry:", "        if True:", "limited"
     ),
     "a released permit is not reused": LineMutation(
-        "P1", "jobs.limiter", "            self._admit_waiting(pool)", "            pass", "limited"
+        "P1", "jobs.limiter", "admitted += self._admit_waiting(pool)", "pass", "limited"
     ),
     "rate limits are not enforced": LineMutation(
         "P3", "jobs.permits", "self.next_start_us = self._base_us(now_ms) + self.interval_us", "pass", "limited"
     ),
     "a new owner loses the rate limiter state": LineMutation(
-        "P3", "jobs.limiter", "pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)", "pass", "limited"
+        "P3", "jobs.limiter", "if pool.limit.name != ALL_TASKS:", "if False:", "limited"
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": LineMutation(

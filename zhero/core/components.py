@@ -20,13 +20,14 @@ from .dispatch.dispatcher import Dispatcher
 from .dispatch.dispositions import Dispositions
 from .dispatch.fanout import FanOut
 from .dispatch.flows import ValueCodec, WorkflowRunner
+from .dispatch.limit_pauses import LimitPauses
 from .dispatch.results import ReportRouter
 from .dispatch.scheduler import Scheduler
 from .dispatch.start_gate import StartGate
 from .dispatch.waiters import Waiters
 from .draining import Draining
 from .failover.placement import Placement
-from .jobs.limiter import ReadParam
+from .jobs.permits import ReadParam
 from .jobs.shard import Shard
 from .journal.writer import JournalWriter
 from .limits import Limits, Profile
@@ -105,7 +106,8 @@ class Components:
             member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.shards_without_primary()
         )
         self.inspection.waits = self.dispatcher.wait_times.by_task
-        self.dispositions = Dispositions(member_list, waiters, outbox)
+        limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)
+        self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)
         placement = self.placement = Placement(
             member_list,
             shards,
@@ -135,6 +137,7 @@ class Components:
             self.admission,
             waiters,
             self.inspection,
+            limit_pauses,
             profile,
             limits,
             outbox,

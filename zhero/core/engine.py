@@ -39,7 +39,7 @@ from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
-from .jobs.limiter import ReadParam, read_no_param
+from .jobs.permits import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
 from .membership.lifecycle import Stage
 from .membership.member_list import definition_of

@@ -21,6 +21,7 @@ from typing import Any, Protocol, cast
 from ..codec.function_adapter import FunctionAdapter
 from ..codec.values import encode
 from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT
+from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX
 from ..core.schema.constraints import LimitSpec as CoreLimit
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import TaskSpec
@@ -28,11 +29,7 @@ from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
-TAKE_TASK_PREFIX = "take "
-"""The prefix of the names of the internal tasks that implement `Limit.take`, as in "take stripe"."""
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
-ALL_TASKS = "all tasks ()"
-"""The name of the concurrency limit that applies to all tasks together. The node setting `max_running` creates it."""
 _RATE = re.compile(r"\s*(\d+)\s*/\s*(\d*)\s*([a-z]+)\s*")
 _UNITS_MS = {
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1_000),

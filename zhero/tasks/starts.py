@@ -1,33 +1,39 @@
 """The implementation of `Limit.take`, with which code outside a job can share a rate or concurrency limit with jobs.
 
-`Limit.take` enqueues a job that does nothing but is subject to the limit, and waits until that job has run. The limit
-therefore counts these calls and real jobs together.
+`Limit.take` enqueues a *permit request*, which is a job that is subject to the limit, and waits until it has finished.
+The limit therefore counts these calls and real jobs together. The elected leader finishes a permit request as soon as
+the limit allows, without a worker.
 """
 
 from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Container, Iterable
 
 from ..core.limits import PRIORITY_MAX
+from ..core.schema.constraints import HOLDS_PERMIT, TAKE_TASK_PREFIX
+from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.requests import Enqueue
 from ..errors import NotBound
+from ..runtime.execution.context import RUNNING
 from .decorator import task
-from .job import Channel, enqueue_all, enqueue_soon
-from .limits import TAKE_TASK_PREFIX, Limit
+from .job import Channel, Job
+from .limits import Limit
 from .task import Task
 
 
 class NodePermitSource:
     """The implementation of `Limit.take` for one limit and one node.
 
-    It waits for the limit by enqueueing jobs that do nothing but are subject to the limit.
+    Args:
+        tasks: The names of the node's tasks that have the limit.
     """
 
-    def __init__(self, node: Channel, limit: str) -> None:
+    def __init__(self, node: Channel, limit: str, tasks: Container[str]) -> None:
         self._node = weakref.ref(node)  # a limit lasts as long as its module, and must not keep the node alive
         self._limit = limit
+        self._tasks = tasks
 
     def _channel(self) -> Channel:
         node = self._node()
@@ -37,21 +43,30 @@ class NodePermitSource:
             )
         return node
 
+    def _request_permits(self, count: int) -> list[Job[None]]:
+        channel, running = self._channel(), RUNNING.get(None)
+        # Jobs that hold all permits of a concurrency limit would otherwise wait for themselves.
+        carried = (HOLDS_PERMIT,) if running is not None and running.run.header.task in self._tasks else ()
+        name = f"{TAKE_TASK_PREFIX}{self._limit}"
+        return [
+            Job(channel, name, job, channel.ask_soon(Enqueue(name, [(job, NO_PARAMS)], carried=carried)))
+            for job in channel.take_ids(count)
+        ]
+
     async def take(self, cost: int) -> None:
-        """Enqueue `cost` empty jobs that are subject to the limit, and wait until they have run."""
-        no_params: dict[str, Any] = {}
-        for job in await enqueue_all(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", [no_params] * cost):
+        """Enqueue `cost` permit requests, and wait until they have finished."""
+        for job in self._request_permits(cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
-        """Enqueue `cost` empty jobs that are subject to the limit, and block the calling thread until they have run."""
+        """Enqueue `cost` permit requests, and block the calling thread until they have finished."""
         deadline_s = None if timeout is None else time.monotonic() + timeout
-        for job in [enqueue_soon(self._channel(), f"{TAKE_TASK_PREFIX}{self._limit}", {}) for _ in range(cost)]:
+        for job in self._request_permits(cost):
             job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
 
 
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
-    """Return the internal tasks whose empty jobs `Limit.take` enqueues, by task name.
+    """Return the internal tasks whose jobs are the permit requests, by task name.
 
     There is one internal task for each named limit that any of `tasks` uses.
     """
@@ -61,12 +76,15 @@ def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
 def _start_of(limit: Limit) -> Task:
     async def begin() -> None:
         """Do nothing. Each job of this task counts one call of Limit.take() against the limit."""
+        # This function runs only if the elected leader is a node of zhero 0.2.0.
 
     return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 
 
 def bind_limits(node: Channel, tasks: Iterable[Task]) -> None:
     """Connect each named limit of `tasks` to `node`, so that `Limit.take` sends its requests to that node."""
+    users: dict[str, set[str]] = {}
     for owner in tasks:
         for limit in owner.limits:
-            limit.starts = NodePermitSource(node, limit.name)
+            users.setdefault(limit.name, set()).add(owner.name)
+            limit.starts = NodePermitSource(node, limit.name, users[limit.name])

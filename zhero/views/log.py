@@ -146,8 +146,13 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
         case TaskScheduled(task, run_in_ms, cron, due_at_ms):
             cron_fields = f" next={format_timestamp(due_at_ms, split_zone(cron)[1])} cron={cron!r}" if cron else ""
             return logging.INFO, f"· task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
-        case TaskPaused(task, where, since_ms, ends_in_ms, is_resumed):
+        case TaskPaused(task, where, since_ms, ends_in_ms, is_resumed, limit):
             where_field = f" where={format_where(where)!r}" if format_where(where) else ""
+            if limit and is_resumed:
+                return logging.INFO, f"· limit resumed limit={limit!r} task={task}{where_field}"
+            if limit:
+                fields = f"limit={limit!r} task={task}{where_field} ends_in={ends_in_ms}ms"
+                return logging.WARNING, f"! limit paused {fields}: a job raised TooMany"
             if is_resumed:
                 return logging.INFO, f"· task resumed task={task}{where_field}"
             end = (

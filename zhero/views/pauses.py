@@ -16,28 +16,32 @@ from .redaction import safe_repr
 
 @dataclass(frozen=True, slots=True)
 class PauseView:
-    """A pause rule, which `pause()` creates. Jobs that match the rule are accepted but do not start.
+    """A pause rule, which `pause()` or `TooMany` creates. Jobs that match the rule are accepted but do not start.
 
     Attributes:
         name: The name of the task.
         where: The arguments that a job must have to be paused. If empty, all jobs of the task are paused.
         since: The time at which the pause began.
         until: The time at which the pause ends, or None if it lasts until the task is resumed.
+        limit: The name of the limit that a job of the task has paused with `TooMany`, or None if `pause()` created the
+            rule. The pause also stops the other tasks that share this limit.
     """
 
     name: str
     where: dict[str, Any]
     since: datetime
     until: datetime | None
+    limit: str | None = None
 
     @classmethod
     def of(cls, pause: Pause) -> Self:
         """Create a `PauseView` from the engine's internal record of a pause rule."""
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
-        return cls(pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until)
+        return cls(pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until, pause.limit or None)
 
     def __str__(self) -> str:
-        return f"{self.name} ({_format_params(self.where)})" if self.where else self.name
+        jobs = f"{self.name} ({_format_params(self.where)})" if self.where else self.name
+        return jobs if self.limit is None else f"{jobs} [TooMany, limit {self.limit}]"
 
 
 def decode_where(where: bytes) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from zhero.codec import frames as wire
 from zhero.codec.encodings import RUN_MAX_COUNT
 from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
-from zhero.core.schema.constraints import LimitSpec, RateLimiterState, UniqueKey, UniqueRule
+from zhero.core.schema.constraints import LimitHistory, LimitPause, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from zhero.core.schema.entries import (
     Adopted,
     Assigned,
@@ -257,6 +257,12 @@ CHUNK = Chunk(
     origins=[(JobId(1), 2**62, 40)],
     known_logs=[(2**62, 41)],
     progress=[JobProgress(JobId(11), Version(3, 39), b"\x01", 1, 2)],
+    limit_histories=[
+        LimitHistory(
+            *("send_email(to)", b"\xa0", 1_800_000_000_100),
+            LimitPause(Version(3, 38), False, 1_800_000_030_000, 1_800_000_000_200, "send_email", b"\x80"),
+        )
+    ],
 )
 
 CALLS: list[Call] = [

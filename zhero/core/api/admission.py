@@ -299,6 +299,7 @@ class Admission:
             header = self._headers[cache_key] = replace(
                 spec.header(),
                 priority=spec.priority if call.priority is None else call.priority,
+                inherits_priority=call.priority is None,
                 announce=spec.announce if call.announce is None else call.announce,
                 function=call.function,
                 definition=required.text if definition else "",

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ..dispatch.limit_pauses import LimitPauses
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
@@ -50,7 +51,7 @@ from .replies import Replies
 from .routing import Routing
 from .schedule_calls import ScheduleCalls
 
-_OWNER_CALLS = (Enqueue, StopTask, StartTask)
+_OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs)
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
@@ -69,6 +70,7 @@ class Calls:
         admission: Admission,
         waiters: Waiters,
         inspection: Inspection,
+        limit_pauses: LimitPauses,
         profile: Profile,
         limits: Limits,
         outbox: Outbox,
@@ -107,6 +109,9 @@ class Calls:
             replication,
             scheduler,
             inspection,
+            shards,
+            limit_pauses,
+            routing,
             self._gather,
             self._pages,
             replies,
@@ -137,6 +142,7 @@ class Calls:
             SaveCheckpoint: jobs.save,
             StopTask: schedules.stop_task,
             StartTask: schedules.start_task,
+            PauseJobs: cluster.resume_limits,
         }
 
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:

@@ -6,11 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from ..dispatch.limit_pauses import LimitPauses
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..membership.membership import Membership
+from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.members import Incarnation
@@ -37,6 +39,7 @@ from .gather import Gather
 from .inspection import Inspection
 from .listing import PagedAnswers, Pages, paginate
 from .replies import Replies
+from .routing import Routing
 
 
 class ClusterCalls:
@@ -54,6 +57,9 @@ class ClusterCalls:
         replication: Replicator,
         scheduler: Scheduler,
         inspection: Inspection,
+        shards: LocalShards,
+        limit_pauses: LimitPauses,
+        routing: Routing,
         gather: Gather,
         pages: PagedAnswers,
         replies: Replies,
@@ -65,6 +71,10 @@ class ClusterCalls:
         self._membership = membership
         self._scheduler = scheduler
         self._inspection = inspection
+        self._ownership = ownership
+        self._shards = shards
+        self._limit_pauses = limit_pauses
+        self._routing = routing
         self._gather = gather
         self._pages = pages
         self._replies = replies
@@ -83,6 +93,7 @@ class ClusterCalls:
             GetStatus: lambda call, now_ms: inspection.status(
                 membership.statuses(ownership.owner, replication.degraded_count(), now_ms),
                 scheduler.schedule_infos(now_ms),
+                limit_pauses.as_rules(now_ms),
                 self._upcoming_count(),
                 now_ms,
             ),
@@ -143,7 +154,10 @@ class ClusterCalls:
         elif call.is_lifted and all(
             (active.task, active.where) != (update.task, update.where) for active in pauses.active
         ):
-            self._replies.send(caller, ActionResult(False))
+            if self._may_have_paused_limits(call.task):
+                self._routing.route(caller, call, now_ms, to_owner=True)
+            else:
+                self._replies.send(caller, ActionResult(False))
         else:
             pauses.merge([update], now_ms)
             self._on_paused(now_ms)
@@ -155,6 +169,20 @@ class ClusterCalls:
                 self.query(caller, CountJobs(), now_ms)
             else:
                 self._replies.send(caller, ActionResult(True))
+
+    def _may_have_paused_limits(self, task: str) -> bool:
+        owner = None if self._ownership.owner is None else self._member_list.get(self._ownership.owner)
+        can_resume = (
+            owner is None or owner is self._member_list.local or owner.protocol != 2
+        )  # zhero 0.2.0 refuses the call
+        return can_resume and task in self._shards.policies and bool(self._shards.policies[task].limits)
+
+    def resume_limits(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
+        """Lift the pauses that `TooMany` has caused for a task. Call this method only on the elected leader."""
+        log = self._shards.delayed
+        assert log is not None
+        is_resumed = call.is_lifted and self._limit_pauses.resume(log, call.task, call.where, now_ms)
+        self._replies.send_when_replicated(log, caller, ActionResult(is_resumed))
 
     def answer_member(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Send this node's own answer to another member's cluster-wide query."""

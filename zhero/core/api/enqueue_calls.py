@@ -76,7 +76,7 @@ class EnqueueCalls:
             or call.unique is not None
             or call.steps
             or call.task == WORKFLOW_TASK
-            or (spec is not None and (spec.is_periodic or spec.limits or spec.unique is not None))
+            or (spec is not None and (spec.is_periodic or call.task in self._shards.own.shard.coordinated_tasks))
         ):
             size = _relayed_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1

@@ -255,7 +255,9 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         uptime_ms=own.uptime_ms,
         unreachable=unreachable,
         mixed=own.mixed,
-        pauses=own.pauses,
+        pauses=list(
+            dict.fromkeys([*own.pauses, *[pause for item in statuses for pause in item.pauses if pause.limit]])
+        ),
         waits_ms=max(item.waits_ms for item in statuses),
         limited=_sum([item.limited for item in statuses]),
     )

@@ -36,7 +36,7 @@ from ..schema.requests import (
     ScheduleInfo,
     Stats,
 )
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Pause, Queue
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
 
@@ -181,7 +181,12 @@ class Inspection:
         return backlog
 
     def status(
-        self, members: list[MemberStatus], schedules: list[ScheduleInfo], upcoming_count: int, now_ms: int
+        self,
+        members: list[MemberStatus],
+        schedules: list[ScheduleInfo],
+        paused_limits: list[Pause],
+        upcoming_count: int,
+        now_ms: int,
     ) -> ClusterStatus:
         return ClusterStatus(
             members=members,
@@ -191,7 +196,7 @@ class Inspection:
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
             mixed=sorted(self._member_list.mismatch_counts),
-            pauses=self._member_list.pauses.active,
+            pauses=[*self._member_list.pauses.active, *paused_limits],
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
         )

@@ -2,6 +2,7 @@
 
 `MemberList.specs` holds the task definitions of all members. It is rebuilt when a member announces its tasks, changes
 them or leaves. New jobs are then checked against the new definitions, and the elected leader updates the schedules.
+The jobs that are already waiting follow the new priorities and limits (see `policies.py`).
 
 A *pause rule* prevents matching jobs from starting. Members send their pause rules together with their task
 definitions. A scheduled run is skipped if it becomes due while its task is paused.
@@ -28,6 +29,7 @@ from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission
 from .inspection import Inspection
+from .policies import current_policies
 
 REMIND_MS = 3600 * 1000
 """The interval between reminders that a task is still paused, in case an operator forgot to resume the task."""
@@ -64,7 +66,9 @@ class TaskTables:
 
     def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
         """Set the tasks of this node."""
-        self._apply_specs(self._member_list.set_local_tasks(specs), now_ms)
+        old_specs = self._member_list.set_local_tasks(specs)
+        self._update_policies()
+        self._apply_specs(old_specs, now_ms)
         self._report_mixed()
 
     def refresh(self, now_ms: int) -> None:
@@ -73,11 +77,17 @@ class TaskTables:
         Call this method after a member has sent its task definitions or has left the cluster.
         """
         old_specs = self._member_list.merge_specs()
+        self._update_policies()
         if old_specs != self._member_list.specs:
             self._apply_specs(old_specs, now_ms)
         self._report_mixed()
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
+
+    def _update_policies(self) -> None:
+        policies = current_policies(self._member_list, self._shards.policies)
+        if policies != self._shards.policies:
+            self._shards.set_policies(policies)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 
@@ -127,7 +137,6 @@ class TaskTables:
 
     def _apply_specs(self, old_specs: dict[str, TaskSpec], now_ms: int) -> None:
         self._admission.clear_header_cache()
-        self._shards.set_limits({item.name: item for spec in self._member_list.specs.values() for item in spec.limits})
         if self._ownership.is_local:
             self._scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
-from ..jobs.limiter import ReadParam
+from ..jobs.permits import ReadParam
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
@@ -43,7 +43,7 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
 from ..schema.records import PREFIX_BYTES, InFlightBatch
 from ..schema.timestamps import earliest
-from ..schema.values import Outcome, Run, Status, WorkKey
+from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignments import Assignments
 from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
 from .run_batches import batch_runs, split_into_messages
@@ -210,8 +210,10 @@ class Dispatcher:
         waiting = self._waiting_work()
         if waiting and self._lifecycle.stage in SERVING_STAGES:
             self._assign_ready(waiting, now_ms)
+            self._grant_permits(now_ms)
             while self._admit_limited(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
                 self._assign_ready(self._waiting_work(), now_ms)
+                self._grant_permits(now_ms)
             waiting = self._waiting_work()
         if self._member_list.others or self._outgoing:
             if self._lifecycle.stage in SERVING_STAGES:
@@ -231,6 +233,14 @@ class Dispatcher:
             if log.shard.has_queued and log.role is Role.SERVING:
                 has_admitted |= log.shard.admit_limited(self._read_param, now_ms)
         return has_admitted
+
+    def _grant_permits(self, now_ms: int) -> None:
+        """Finish the permit requests (`Limit.take`) that their limits allow now, without sending them to a worker."""
+        log = self._shards.delayed
+        if log is not None and log.shard.has_queued and log.role is Role.SERVING and (jobs := log.shard.take_granted()):
+            states = log.shard.limiter_states_of(jobs)
+            log.append(Assigned(jobs, self._member_list.local.incarnation, states, now_ms if states else 0))
+            log.append(Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
 
     def _report_renamed_functions(self) -> None:
         """Emit `FunctionMissing` if a task now has a different function than it had when its jobs were enqueued.
@@ -410,7 +420,7 @@ class Dispatcher:
     def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
         shard = log.shard
         limiter_states = shard.limiter_states_of(jobs)
-        log.append(Assigned(jobs, incarnation, limiter_states))
+        log.append(Assigned(jobs, incarnation, limiter_states, now_ms if limiter_states else 0))
         self.wait_times.observe(shard, jobs, now_ms)
         in_flight_batches = shard.in_flight_batches
         immediate: list[JobId] = []

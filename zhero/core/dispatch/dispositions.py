@@ -27,6 +27,7 @@ from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.values import Disposition, JobState, Outcome, RunReport, Status
 from ..schema.workflows import FAR_FUTURE_MS
+from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
 from .waiters import Waiters
 
@@ -36,9 +37,10 @@ _CANCELLED = Outcome(Status.CANCELLED)
 class Dispositions:
     """Takes the job results that workers report, and applies them to this node's shards."""
 
-    def __init__(self, member_list: MemberList, waiters: Waiters, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, waiters: Waiters, limit_pauses: LimitPauses, outbox: Outbox) -> None:
         self._member_list = member_list
         self._waiters = waiters
+        self._limit_pauses = limit_pauses
         self._outbox = outbox
 
     def handle_started(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
@@ -158,7 +160,7 @@ class Dispositions:
         elif runs_again:
             delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
             due_at_ms = deadline_after(now_ms, delay_ms)
-            limiter_states = log.shard.block_limits_until(job, due_at_ms) if report.pauses_limits else []
+            limiter_states = self._limit_pauses.pause(log, record, due_at_ms, now_ms) if report.pauses_limits else []
             entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
             self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
             if self._outbox.listening or disposition is Disposition.RETRY:

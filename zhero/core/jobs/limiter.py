@@ -6,7 +6,7 @@ recounts them from the assigned jobs. A permit therefore cannot leak, even if it
 
 Jobs with the same task, priority and values of the limits' `by` arguments wait in one queue, a *lane*. The limiter
 *admits* jobs from a lane to the ready queue only while permits are available, so a blocked job never delays other jobs.
-Lanes that need the same permits take turns.
+A job with an `in_order` limit enters its lane only when it is next (see `fifo.py`).
 
 ```
   ready ---> in a lane ---> admitted ---> assigned ---> finished
@@ -15,122 +15,112 @@ Lanes that need the same permits take turns.
                +-----------------------------+
 ```
 
+The lanes of one task take turns. Different tasks compete for a permit in the ready queue, and the lanes that lose go
+first the next time.
+
 The permits of one limit form a *pool*. Every non-empty lane waits for one pool. That pool either has no free permit or
 is marked as changed, and `process_pending` examines all changed pools. Memory use is bounded by the jobs of the shard.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from hashlib import blake2b
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Container, Iterable, Iterator
+from enum import Enum, auto
 from heapq import heappop, heappush
-from operator import attrgetter
+from typing import Protocol
 
 from ...errors import Bug
-from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import JobId
+from ..schema.policies import Policies, limits_of, priority_of
 from ..schema.values import Header, WorkKey
-from .permits import Lane, PermitPool, PoolKey, WorkClass
-
-VALUE_MAX_BYTES = 32
-"""The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
-
-_IN_ORDER = attrgetter("in_order")
-
-ReadParam = Callable[[bytes, str], bytes | None]
-"""A function that extracts one argument, by name, from a job's encoded arguments.
-
-The function returns the encoded value, or None if the job has no such argument.
-"""
+from .fifo import FifoOrder
+from .limiter_states import LimiterStates
+from .permits import Lane, PermitPool, ReadParam, WorkClass, pool_key, read_no_param
 
 
-def read_no_param(params: bytes, name: str) -> bytes | None:
-    """Return None, as if the job had no argument called `name`.
+class Arrival(Enum):
+    """How a ready job reaches a queue, which determines its position."""
 
-    An engine that cannot decode arguments uses this function as its `ReadParam`. A limit with a `by` argument then
-    applies to all its jobs together, and not to each argument value separately.
-    """
-    return None
+    NEW = auto()  # The job has just become ready, and goes to the back.
+    RETURNED = auto()  # The job has been assigned before, and goes to the front.
+    OLD = auto()  # The job has waited in another shard or queue, and its age counts for strict FIFO order.
 
 
-def _is_in_order(header: Header) -> bool:
-    return True in map(_IN_ORDER, header.limits)
+class LimitedJobs(Protocol):
+    """The view of a shard that its limiter needs. `JobQueue` describes the members."""
+
+    policies: Policies
+    limiter_states: LimiterStates
+
+    def lookup(self, job: JobId) -> tuple[Header, bytes] | None: ...
+    def is_ready(self, job: JobId) -> bool: ...
+    def is_assigned(self, job: JobId) -> bool: ...
+    def is_retrying(self, job: JobId) -> bool: ...
+    def ready_at_ms(self, job: JobId) -> int: ...
 
 
 class Limiter:
     """Enforces the concurrency limits and rate limits of the jobs of one shard.
 
     Args:
-        lookup: Returns the header and arguments of a live job, or None if the job has finished.
-        is_ready: Returns whether a job may be dispatched.
-        is_assigned: Returns whether a job is assigned to a worker.
-        push: Adds an admitted job to the ready queue.
-        limiter_states: For each rate limit, the time in ms before which no further job can start. These times are
-            replicated.
-        ready_at_ms: Returns the time at which a ready job became ready.
+        push: Adds an admitted job to the ready queue for its task and priority.
     """
 
-    def __init__(
-        self,
-        lookup: Callable[[JobId], tuple[Header, bytes] | None],
-        is_ready: Callable[[JobId], bool],
-        is_assigned: Callable[[JobId], bool],
-        push: Callable[[Header, JobId], None],
-        limiter_states: Mapping[PoolKey, int],
-        ready_at_ms: Callable[[JobId], int],
-    ) -> None:
-        self._ready_at_ms = ready_at_ms
-        self._is_out_of_order = False
-        self._limiter_states = limiter_states
-        self._lookup = lookup
-        self._is_ready = is_ready
-        self._is_assigned = is_assigned
+    def __init__(self, jobs: LimitedJobs, push: Callable[[WorkKey, int, list[JobId]], None]) -> None:
+        self._jobs = jobs
         self._push = push
+        self._fifo = FifoOrder(jobs.is_ready)
         self._lanes: dict[tuple[WorkClass, tuple[PoolKey, ...]], Lane] = {}
         self._pools: dict[PoolKey, PermitPool] = {}
         self._admitted: dict[JobId, Lane] = {}
         self._assigned: dict[JobId, Lane] = {}
-        self._retrying: dict[JobId, Lane] = {}  # jobs that keep their `in_order` permits until their retry
-        self._arrived: list[tuple[Header, list[JobId], bool]] = []  # since the last `process_pending`
-        self._adopted: list[JobId] = []
-        self._rejected_lanes: list[Lane] = []  # since the last `process_pending`
+        self._arrived: list[tuple[Header, list[JobId], Arrival]] = []  # since the last `process_pending`
+        self._adopted: list[JobId] = []  # since the last `process_pending`
         self._changed: dict[PermitPool, None] = {}  # pools that may have a permit for a waiting lane
+        self._denial_count = 0
         self._is_initialized = False  # False until the jobs that are already assigned have been counted
         self._read_param: ReadParam = read_no_param
-        self._current_limits: Mapping[str, LimitSpec] = {}  # by name, from the current task definitions
         self._now_ms = 0
         self._taken_over_at_ms = 0  # when this primary replaced an earlier one; 0 if there was none
         self._timers: list[tuple[int, PoolKey]] = []  # a heap of the times at which pools are checked again
         self.size = 0  # number of ids in all lanes, including stale ones
 
-    # --- job state changes --------------------------------------------------------------------------------------------
+    # --- changes of limits --------------------------------------------------------------------------------------------
 
-    def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Update the limits from the current task definitions. A limit that is not in `limits` stays unchanged."""
-        self._current_limits = limits
+    def update_limits(self) -> None:
+        """Apply the values of the limits in the shard's current policies."""
+        limits = {limit.name: limit for policy in self._jobs.policies.values() for limit in policy.limits}
         for pool in self._pools.values():
             limit = limits.get(pool.limit.name, pool.limit)
             if limit != pool.limit:
                 pool.set_limit(limit)
                 self._changed[pool] = None
 
-    def add_ready(self, header: Header, jobs: list[JobId], *, front: bool) -> None:
-        """Add ready jobs that must wait for their concurrency or rate limits.
+    def reload_states(self, keys: Iterable[PoolKey]) -> None:
+        """Apply the stored states of these pools, after a pause or a merge has changed them."""
+        for key in keys:
+            if (pool := self._pools.get(key)) is not None:
+                self._restore(pool)
+                self._changed[pool] = None
 
-        Pass `front=True` to put the jobs first in line, for example because a worker returned them unstarted.
-        """
-        self._arrived.append((header, jobs, front))
+    def _restore(self, pool: PermitPool) -> None:
+        states = self._jobs.limiter_states
+        if pool.limit.name != ALL_TASKS:  # zhero 0.2.0 could store a pause of all tasks
+            pool.restore(states.until_ms.get(pool.key, 0), states.histories.get(pool.key))
 
-    def restore_order(self) -> None:
-        """Make the next `process_pending` call sort the jobs that must run in strict FIFO order.
+    # --- job state changes --------------------------------------------------------------------------------------------
 
-        Call this after merging another shard into this one, because the added jobs can be out of order.
-        """
-        self._is_out_of_order = True
+    def add_ready(self, header: Header, jobs: list[JobId], arrival: Arrival) -> None:
+        """Add ready jobs that must wait for their concurrency or rate limits."""
+        self._arrived.append((header, jobs, arrival))
 
     def adopt(self, job: JobId) -> None:
-        """Count a job that is already running on a worker against its limits, even if this exceeds a limit."""
+        """Count a job that has started without this limiter against its current limits, even if this exceeds a limit.
+
+        An assigned job gets its permits. A job that waits for a retry gets its turn in strict FIFO order.
+        """
         if self._is_initialized:
             self.release(job)
             self._adopted.append(job)
@@ -139,44 +129,33 @@ class Limiter:
         """Stop counting a job against its limits, because the job is no longer ready or assigned to a worker.
 
         Args:
-            will_retry: Whether the job will run again. If so, the job keeps the permits of its strict FIFO (`in_order`)
-                limits.
+            will_retry: Whether the job will run again. If so, the job keeps its turn in strict FIFO order.
             has_started: Whether the job started to run. A job that never started does not count against rate limits.
         """
         self._revoke_admission(job)
+        if not will_retry:
+            self._fifo.remove(job)
         lane = self._assigned.pop(job, None)
         if lane is not None:
             for pool in lane.pools:
                 if not has_started:
                     pool.undo_start(job)
-                if will_retry and pool.limit.in_order:
-                    pool.retrying.add(job)
-                    self._retrying[job] = lane
-                else:
-                    pool.held_count -= 1
-                    self._changed[pool] = None
-            if job not in self._retrying:
-                self._release_lane(lane)
-        elif not will_retry and (lane := self._retrying.pop(job, None)) is not None:
-            for pool in lane.pools:
-                if job in pool.retrying:
-                    pool.retrying.remove(job)
-                    pool.held_count -= 1
-                    self._changed[pool] = None
+                pool.held_count -= 1
+                self._changed[pool] = None
             self._release_lane(lane)
 
     def withdraw(self, job: JobId) -> None:
-        """Remove a waiting job from the limiter's queues, because the job's arguments are about to change.
+        """Remove a waiting job from the limiter's queues, because the job's arguments or options are about to change.
 
-        The arguments determine in which queue the job waits.
+        They determine in which queue the job waits. A job that is waiting for a retry keeps its turn.
         """
-        # A job that is waiting for a retry keeps the permits of its `in_order` limits.
         self._revoke_admission(job)
-        lane = self._lane_of(job)
-        if lane is not None and job in lane.jobs:
-            self.size -= lane.jobs.count(job)
-            lane.jobs = deque([other for other in lane.jobs if other != job])
+        self._fifo.remove_unstarted(job)
+        lane = self._lane_of(job) if self.size else None
         if lane is not None:
+            if job in lane.jobs:
+                del lane.jobs[job]
+                self.size -= 1
             self._drop_lane_if_unused(lane)
 
     def _revoke_admission(self, job: JobId) -> None:
@@ -188,44 +167,46 @@ class Limiter:
             self._release_lane(lane)
 
     def try_acquire(self, job: JobId) -> bool:
-        """Check the limits of a ready job, and return whether the job can be assigned to a worker now.
+        """Check the limits of a job from the ready queue, and return whether the job can be assigned to a worker now.
 
-        If so, the job acquires a permit from each of its limits. Otherwise the job goes back to the front of its
-        waiting queue.
+        If so, the job acquires a permit from each of its limits. Otherwise the caller must pass it to `take_back`.
         """
-        lane = self._admitted.pop(job, None)
+        lane = self._admitted.get(job)
         if lane is None:
-            return True  # the job has no limits
-        full_pool = None
+            # Either the job has no limits, or this id is left over from an admission that was revoked.
+            found = self._jobs.lookup(job)
+            return found is not None and not limits_of(found[0], self._jobs.policies)
+        if lane.fifo_keys and not self._fifo.confirm_turn(job):
+            return False
+        for pool in lane.pools:
+            if not pool.has_permit(lane.work_class, self._now_ms):
+                return False
+        del self._admitted[job]
+        lane.denial = 0
         for pool in lane.pools:
             pool.add_admitted(lane.work_class, -1)
-            if full_pool is None and not pool.has_permit(job, self._now_ms):
-                full_pool = pool
-        if full_pool is not None:
-            lane.active_count -= 1
-            lane.jobs.insert(lane.rejected_count, job)  # behind the jobs that were rejected just before it
-            lane.rejected_count += 1
-            self._rejected_lanes.append(lane)
-            self.size += 1
-            self._changed.update(dict.fromkeys(lane.pools))
-            if lane.blocked_on is None:
-                self._wait_for(lane, full_pool, front=True)
-            return False
-        self._acquire(lane, job)
-        return True
-
-    def _acquire(self, lane: Lane, job: JobId) -> None:
-        for pool in lane.pools:
-            if job in pool.retrying:
-                pool.retrying.remove(job)
-            else:
-                pool.held_count += 1
             if pool.interval_us:
                 pool.record_start(job, self._now_ms)
                 self._changed[pool] = None
-        if self._retrying.pop(job, None) is not None:
-            lane.active_count -= 1
+        self._acquire(lane, job)
+        return True
+
+    def take_back(self, jobs: list[JobId]) -> None:
+        """Return the jobs that `try_acquire` has refused to the front of their lanes, in the same order."""
+        refused = [(job, self._admitted[job]) for job in jobs if job in self._admitted]
+        for _, lane in refused:
+            if not lane.denial:
+                lane.denial = self._denial_count = self._denial_count + 1
+        for job, lane in reversed(refused):
+            self._add_to_lane(lane, job, front=True)
+            self._revoke_admission(job)
+
+    def _acquire(self, lane: Lane, job: JobId) -> None:
+        for pool in lane.pools:
+            pool.held_count += 1
         self._assigned[job] = lane
+        if lane.fifo_keys:
+            self._fifo.mark_started(job, lane.work_class.work, lane.fifo_keys)
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
         """Return the states of the rate limits of `jobs`, so that the primary can replicate these states.
@@ -243,58 +224,27 @@ class Limiter:
         }
         return [candidate.limiter_state for candidate in slow]
 
-    def block_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
-        """Prevent other jobs from starting before `until_ms` if they share a limit with the assigned job `job`.
-
-        If the job has rate limits, only the rate limits are blocked. Otherwise all its limits are blocked. Return the
-        new states of the blocked limits.
-        """
-        lane = self._assigned.get(job)
-        pools = [] if lane is None else [candidate for candidate in lane.pools if candidate.interval_us] or lane.pools
-        for pool in pools:
-            pool.block_until(until_ms)
-            self._changed[pool] = None
-        return [candidate.limiter_state for candidate in pools]
-
-    def apply_limiter_state(self, key: PoolKey, until_ms: int) -> None:
-        """Record that the rate limit `key` allows no further job to start before `until_ms`.
-
-        This restores state that comes from a journal or from another primary. The call does nothing if the limit
-        already blocks jobs until that time.
-        """
-        pool = self._pools.get(key)
-        if pool is not None and until_ms > pool.idle_at_ms:
-            pool.next_start_us = 1_000 * until_ms
-            self._changed[pool] = None
-
     # --- admission ----------------------------------------------------------------------------------------------------
 
     def is_idle(self, now_ms: int) -> bool:
         """Advance the limiter's clock to `now_ms`, and return whether `process_pending` has nothing to do."""
         self._now_ms = now_ms
         is_timer_due = self._timers and self._timers[0][0] <= now_ms
-        return not (self._arrived or self._changed or self._adopted or is_timer_due)
+        return not (self._arrived or self._changed or self._adopted or self._fifo.changed or is_timer_due)
 
     def opens_at_ms(self) -> int | None:
         """Return the time at which the limiter must next check a rate limit, or None if no timer is set."""
         return self._timers[0][0] if self._timers else None
 
     def process_pending(
-        self,
-        read_param: ReadParam,
-        assigned_jobs: Callable[[], Iterable[JobId]],
-        retrying_jobs: Callable[[], Iterable[JobId]],
-        *,
-        is_inherited: bool,
+        self, read_param: ReadParam, started_jobs: Callable[[], Iterable[JobId]], *, is_inherited: bool
     ) -> None:
         """Move to the ready queue every waiting job that its concurrency and rate limits now allow to start.
 
         Args:
             read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
-            assigned_jobs: Returns the jobs that might be assigned to workers. Only the first `process_pending` call
-                uses this function.
-            retrying_jobs: Returns the jobs that are waiting for a retry. Only the first `process_pending` call uses
-                this function.
+            started_jobs: Returns the jobs that might be assigned to workers or waiting for a retry. Only the first
+                `process_pending` call uses this function.
             is_inherited: Whether another primary or process served this shard before. If so, the limiter does not
                 know when the last jobs started.
         """
@@ -302,23 +252,14 @@ class Limiter:
         if not self._is_initialized:
             self._is_initialized = True
             self._taken_over_at_ms = self._now_ms if is_inherited else 0
-            self._adopted = list(assigned_jobs())
-            for job in retrying_jobs():
-                self._restore_retry_permits(job)
-        for rejected_lane in self._rejected_lanes:
-            rejected_lane.rejected_count = 0
-        self._rejected_lanes.clear()
+            self._adopted = list(started_jobs())
         adopted, self._adopted = self._adopted, []
         for job in adopted:
-            lane = self._lane_of(job) if self._is_assigned(job) and job not in self._assigned else None
-            if lane is not None:
-                lane.active_count += 1
-                self._acquire(lane, job)
+            self._count_started(job)
         arrived, self._arrived = self._arrived, []
-        for header, jobs, front in arrived:
-            self._add_to_lanes(header, jobs, front)
-        if self._is_out_of_order:
-            self._sort_lanes()
+        self._fifo.advance_clock(self._now_ms)
+        for header, jobs, arrival in arrived:
+            self._queue(header, jobs, arrival)
         while self._timers and self._timers[0][0] <= self._now_ms:
             at_ms, key = heappop(self._timers)
             opened = self._pools.get(key)
@@ -326,108 +267,109 @@ class Limiter:
                 opened.timer_at_ms = 0
                 self._changed[opened] = None
                 self._drop_pool_if_unused(opened)
-        while self._changed:
-            pool, _ = self._changed.popitem()
-            self._admit_waiting(pool)
+        self._admit_all()
 
-    def _sort_lanes(self) -> None:
-        self._is_out_of_order = False
-        for lane in self._lanes.values():
-            if _is_in_order(lane.header):
-                jobs = [job for job in lane.jobs if self._is_ready(job)]
-                jobs.sort(key=lambda job: (job not in self._retrying, self._ready_at_ms(job)))
-                self.size -= len(lane.jobs) - len(jobs)
-                lane.jobs = deque(jobs)
-
-    def _restore_retry_permits(self, job: JobId) -> None:
-        lane = self._lane_of(job)
-        pools = [] if lane is None else [candidate for candidate in lane.pools if candidate.limit.in_order]
+    def _count_started(self, job: JobId) -> None:
+        is_assigned = self._jobs.is_assigned(job)
+        lane = self._lane_of(job) if is_assigned or self._jobs.is_retrying(job) else None
         if lane is None:
             return
-        if not pools:
-            self._drop_lane_if_unused(lane)
-            return
-        lane.active_count += 1
-        self._retrying[job] = lane
-        for pool in pools:
-            pool.held_count += 1
-            pool.retrying.add(job)
+        if is_assigned and job not in self._assigned:
+            lane.active_count += 1
+            self._acquire(lane, job)
+        elif lane.fifo_keys:
+            self._fifo.mark_started(job, lane.work_class.work, lane.fifo_keys)
+        self._drop_lane_if_unused(lane)
 
-    def _add_to_lanes(self, header: Header, jobs: list[JobId], front: bool) -> None:
-        common_lane = None if any(limit.by for limit in header.limits) else self._get_lane(header, b"")
+    def _queue(self, header: Header, jobs: list[JobId], arrival: Arrival) -> None:
+        """Add the ready jobs among `jobs` to their lanes, or to their lines if they must run in strict FIFO order."""
+        has_keys = any(limit.by for limit in limits_of(header, self._jobs.policies))
+        lane = None
         for job in jobs:
-            found = None if common_lane is not None else self._lookup(job)
-            if (common_lane is None and found is None) or not self._is_ready(job) or job in self._admitted:
+            if not self._jobs.is_ready(job) or job in self._admitted:
                 continue
-            lane = common_lane or self._get_lane(header, found[1] if found is not None else b"")
-            goes_first = front or job in self._retrying
-            if goes_first:
-                lane.jobs.appendleft(job)
-            else:
-                lane.jobs.append(job)
-            self.size += 1
-            if lane.blocked_on is None:
-                self._wait_for(lane, lane.pools[0], front=goes_first)
-            elif goes_first:  # the job already had its turn, so it has waited longer than the other lanes
-                self._move_to_front(lane)
-            self._changed[lane.blocked_on or lane.pools[0]] = None
-        if common_lane is not None:
-            self._drop_lane_if_unused(common_lane)  # the lane is unused if none of the jobs is still ready
+            if lane is None or has_keys:
+                self._drop_lane_if_unused(lane)
+                lane = self._lane_of(job)
+            if lane is None:
+                continue
+            if not lane.fifo_keys:
+                self._add_to_lane(lane, job, front=arrival is Arrival.RETURNED)
+                continue
+            ready_at_ms = None if arrival is Arrival.NEW else self._jobs.ready_at_ms(job)
+            if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, ready_at_ms):
+                self._add_to_lane(lane, job, front=True)
+        self._drop_lane_if_unused(lane)
 
-    def _admit_waiting(self, pool: PermitPool) -> None:
-        """Move waiting jobs to the ready queue until the limit that `pool` enforces has no free permits.
+    def _add_to_lane(self, lane: Lane, job: JobId, *, front: bool) -> None:
+        self.size += job not in lane.jobs
+        lane.jobs[job] = None
+        pool = lane.blocked_on or lane.pools[0]
+        self._wait_for(lane, pool)
+        self._changed[pool] = None
+        if front:  # the job already had its turn, so it has waited longer than the other jobs and lanes
+            lane.jobs.move_to_end(job, last=False)
+            pool.waiting[lane.work_class].move_to_end(lane, last=False)
+
+    def _admit_all(self) -> None:
+        admitted: list[tuple[Lane, JobId]] = []
+        while self._changed or self._fifo.changed:
+            for job in self._fifo.take_next():
+                if job not in self._admitted and (lane := self._lane_of(job)) is not None:
+                    self._add_to_lane(lane, job, front=False)
+            while self._changed:
+                pool, _ = self._changed.popitem()
+                admitted += self._admit_waiting(pool)
+        # The first job in the ready queue gets a contested permit, so the lane that has been denied longest goes first.
+        admitted.sort(key=lambda item: item[0].denial or self._denial_count + 1)
+        for lane, job in admitted:
+            self._push(lane.work_class.work, lane.work_class.priority, [job])
+
+    def _admit_waiting(self, pool: PermitPool) -> list[tuple[Lane, JobId]]:
+        """Admit waiting jobs until the limit that `pool` enforces has no free permits, and return these jobs.
 
         If several queues of jobs wait for this limit, the queues take turns.
         """
+        admitted: list[tuple[Lane, JobId]] = []
         for kind, lanes in list(pool.waiting.items()):
             while lanes:
-                lane = lanes[0]
+                lane = next(iter(lanes))
                 job = self._next_job(lane)
-                if job is None:
-                    lanes.popleft()
-                    lane.blocked_on = None
-                    self._drop_lane_if_unused(lane)
-                    continue
-                if not self._can_admit(pool, kind, job):
+                if job is not None and not self._can_admit(pool, kind):
                     self._set_open_timer(pool)
                     break
-                if len(lane.pools) > 1:
-                    full_pool = next(
-                        (candidate for candidate in lane.pools if not self._can_admit(candidate, kind, job)), None
-                    )
-                    if full_pool is not None:
-                        lanes.popleft()
-                        self._wait_for(lane, full_pool)
-                        continue
-                self._admit(lane, job)
-                if not lane.jobs:
-                    lanes.popleft()
-                    lane.blocked_on = None
-                elif len(lanes) > 1:
-                    lanes.rotate(-1)
+                del lanes[lane]
+                lane.blocked_on = None
+                if job is None:
+                    self._drop_lane_if_unused(lane)
+                    continue
+                full_pool = next((other for other in lane.pools if not self._can_admit(other, kind)), None)
+                if full_pool is None:
+                    self._admit(lane, job)
+                    admitted.append((lane, job))
+                if lane.jobs:
+                    self._wait_for(lane, full_pool or pool)
             if not lanes:
                 del pool.waiting[kind]
+        return admitted
 
     def _admit(self, lane: Lane, job: JobId) -> None:
-        """Move `job` to the ready queue. The job must be the first in the waiting queue `lane`."""
-        lane.jobs.popleft()
+        del lane.jobs[job]
         self.size -= 1
         lane.active_count += 1
         self._admitted[job] = lane
         for pool in lane.pools:
             pool.add_admitted(lane.work_class, 1)
-        found = self._lookup(job) if _is_in_order(lane.header) else None
-        self._push(lane.header if found is None else found[0], job)
 
-    def _can_admit(self, pool: PermitPool, kind: WorkClass, job: JobId) -> bool:
+    def _can_admit(self, pool: PermitPool, kind: WorkClass) -> bool:
         # Admission reserves no permit. Otherwise a job that no worker can run would block other tasks that share its
         # limit. So each combination of task and priority admits as many jobs as if it were alone, and `try_acquire`
         # decides which jobs get the permits.
-        return pool.has_permit(job, self._now_ms, pool.admitted.get(kind, 0))
+        return pool.has_permit(kind, self._now_ms, pool.admitted.get(kind, 0))
 
     def _set_open_timer(self, pool: PermitPool) -> None:
         """If the rate limit of `pool` blocks jobs now, set a timer for the moment when the next job can start."""
-        if not pool.next_start_us:
+        if not (pool.next_start_us or pool.paused_until_ms):
             return  # the pool is not limited by time
         opens_at_ms = pool.opens_at_ms(self._now_ms)
         if opens_at_ms > self._now_ms and not 0 < pool.timer_at_ms <= opens_at_ms:
@@ -438,67 +380,55 @@ class Limiter:
         heappush(self._timers, (at_ms, pool.key))
 
     def _next_job(self, lane: Lane) -> JobId | None:
-        """Return the first job in the queue `lane` that is still ready, or None.
-
-        Earlier jobs that are no longer ready are removed from the queue.
-        """
-        jobs = lane.jobs
-        while jobs:
-            job = jobs[0]
-            if self._is_ready(job) and job not in self._admitted:
+        """Return the first job in the queue `lane` that may be admitted, or None. Earlier jobs are removed."""
+        while lane.jobs:
+            job = next(iter(lane.jobs))
+            if not self._jobs.is_ready(job):
+                self._fifo.remove_unstarted(job)
+            elif job not in self._admitted and (not lane.fifo_keys or self._fifo.confirm_turn(job)):
                 return job
-            jobs.popleft()
+            del lane.jobs[job]
             self.size -= 1
         return None
 
-    def _wait_for(self, lane: Lane, pool: PermitPool, *, front: bool = False) -> None:
+    def _wait_for(self, lane: Lane, pool: PermitPool) -> None:
+        """Let `lane` wait for `pool`, behind the other lanes. A lane that already waits there keeps its position."""
         lane.blocked_on = pool
         self._set_open_timer(pool)
-        waiting = pool.waiting.get(lane.work_class)
-        if waiting is None:
-            waiting = pool.waiting[lane.work_class] = deque()
-        if front:
-            waiting.appendleft(lane)
-        else:
-            waiting.append(lane)
-
-    def _move_to_front(self, lane: Lane) -> None:
-        pool = lane.blocked_on
-        if pool is not None:
-            pool.waiting[lane.work_class].remove(lane)
-            self._wait_for(lane, pool, front=True)
+        if lane.work_class not in pool.waiting:
+            pool.waiting[lane.work_class] = OrderedDict()
+        pool.waiting[lane.work_class][lane] = None
 
     # --- lanes and permit pools ---------------------------------------------------------------------------------------
 
     def _lane_of(self, job: JobId) -> Lane | None:
-        found = self._lookup(job)
-        return None if found is None or not found[0].limits else self._get_lane(*found)
-
-    def _get_lane(self, header: Header, params: bytes) -> Lane:
-        keys = tuple(
-            [(limit.name, self._partition_value(limit, params) if limit.by else b"") for limit in header.limits]
-        )
-        # Jobs keep their order even if different versions of the task's code enqueued them.
-        work = (header.task, "") if _is_in_order(header) else header.work_key
-        key = (work, header.priority), keys
+        """Return the lane of a job, which is created if necessary, or None if the job has finished or has no limits."""
+        found, policies = self._jobs.lookup(job), self._jobs.policies
+        limits = () if found is None else limits_of(found[0], policies)
+        if found is None or not limits:
+            return None
+        header, params = found
+        needs_slot = not (HOLDS_PERMIT in header.carried and header.task.startswith(TAKE_TASK_PREFIX))
+        keys = tuple([pool_key(limit, params, self._read_param) for limit in limits])
+        key = WorkClass(header.work_key, priority_of(header, policies), needs_slot), keys
         lane = self._lanes.get(key)
         if lane is None:
-            pools = [self._get_pool(pool_key, limit) for pool_key, limit in zip(keys, header.limits, strict=True)]
-            lane = self._lanes[key] = Lane(key, header, pools)
+            pools = [self._get_pool(item, limit, header) for item, limit in zip(keys, limits, strict=True)]
+            lane = self._lanes[key] = Lane(key, pools)
             for pool in pools:
                 pool.lane_count += 1
+        # A deploy can add or remove `in_order` while the lane exists.
+        lane.fifo_keys = tuple([pool.key for pool in lane.pools if needs_slot and pool.limit.in_order])
         return lane
 
-    def _partition_value(self, limit: LimitSpec, params: bytes) -> bytes:
-        value = self._read_param(params, limit.by)
-        value = limit.default if value is None else value
-        return value if len(value) <= VALUE_MAX_BYTES else b"#" + blake2b(value, digest_size=VALUE_MAX_BYTES).digest()
-
-    def _get_pool(self, key: tuple[str, bytes], limit: LimitSpec) -> PermitPool:
+    def _get_pool(self, key: PoolKey, limit: LimitSpec, header: Header) -> PermitPool:
         pool = self._pools.get(key)
         if pool is None:
-            pool = self._pools[key] = PermitPool(key, self._current_limits.get(limit.name, limit))
-            pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)
+            # zhero 0.2.0 stored no start times. Its state belongs to the rate with which the job was enqueued.
+            earlier = () if key in self._jobs.limiter_states.histories else header.limits
+            pool = self._pools[key] = PermitPool(key, next((item for item in earlier if item.name == key[0]), limit))
+            self._restore(pool)
+            pool.set_limit(limit)
             # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
             if pool.interval_us and not pool.is_slow and self._taken_over_at_ms:
                 pool.block_until(self._taken_over_at_ms + pool.interval_us // 1_000)
@@ -508,9 +438,9 @@ class Limiter:
         lane.active_count -= 1
         self._drop_lane_if_unused(lane)
 
-    def _drop_lane_if_unused(self, lane: Lane) -> None:
+    def _drop_lane_if_unused(self, lane: Lane | None) -> None:
         """Remove the waiting queue `lane` if no job uses it. Also remove the permit pools that no other queue uses."""
-        if lane.active_count or lane.jobs or lane.blocked_on is not None:
+        if lane is None or lane.active_count or lane.jobs or lane.blocked_on is not None:
             return
         del self._lanes[lane.key]
         for pool in lane.pools:
@@ -532,16 +462,20 @@ class Limiter:
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
         """Remove and return all ready jobs of `tasks` from the limiter, whether or not a limit blocks them.
 
-        The result may include jobs that are no longer ready.
+        The result may include duplicates, and jobs that are no longer ready.
         """
-        taken = [job for job, lane in self._admitted.items() if lane.work_class[0][0] in tasks]
+        taken = [job for job, lane in self._admitted.items() if lane.work_class.work[0] in tasks]
         for job in taken:
             self._revoke_admission(job)
         for lane in self._lanes.values():
-            if lane.work_class[0][0] in tasks:
+            if lane.blocked_on is not None and lane.work_class.work[0] in tasks:
                 taken += lane.jobs
                 self.size -= len(lane.jobs)
                 lane.jobs.clear()
+                self._changed[lane.blocked_on] = None
+        for job in self._fifo.jobs_of(tasks):
+            self._fifo.remove_unstarted(job)
+            taken.append(job)
         taken += [job for header, jobs, _ in self._arrived for job in jobs if header.task in tasks]
         self._arrived = [arrival for arrival in self._arrived if arrival[0].task not in tasks]
         return taken
@@ -550,7 +484,7 @@ class Limiter:
         """Remove the ids of jobs that are no longer ready from the limiter's queues."""
         self.size = 0
         for lane in self._lanes.values():
-            lane.jobs = deque([job for job in dict.fromkeys(lane.jobs) if self._is_ready(job)])
+            lane.jobs = OrderedDict.fromkeys(filter(self._jobs.is_ready, lane.jobs))
             self.size += len(lane.jobs)
 
     # --- inspection ---------------------------------------------------------------------------------------------------
@@ -561,41 +495,30 @@ class Limiter:
             yield from jobs
         for lane in self._lanes.values():
             yield from lane.jobs
+        yield from self._fifo
 
-    def waiting_by_work(self) -> dict[WorkKey, int]:
-        """Count the jobs that a limit blocks, for each task and code version. The counts can include cancelled jobs."""
-        counts: dict[WorkKey, int] = {}
-        for lane in self._lanes.values():
-            if self._next_job(lane) is not None:
-                counts[lane.work_class[0]] = counts.get(lane.work_class[0], 0) + len(lane.jobs)
-        return counts
-
-    def waiting_by_limit(self) -> dict[str, int]:
-        """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
-        counts: dict[str, int] = {}
+    def blocked_counts(self) -> Counter[tuple[WorkKey, str]]:
+        """Count the blocked jobs by work key and limit name. The counts can include cancelled jobs."""
+        counts: Counter[tuple[WorkKey, str]] = Counter()
         for lane in self._lanes.values():
             if lane.blocked_on is not None and self._next_job(lane) is not None:
-                name = lane.blocked_on.limit.name
-                counts[name] = counts.get(name, 0) + len(lane.jobs)
-        return counts
+                counts[lane.work_class.work, lane.blocked_on.limit.name] += len(lane.jobs)
+        return counts + self._fifo.blocked_counts
 
-    def check(self, is_assigned: Callable[[JobId], bool]) -> None:
+    def check(self) -> None:
         """Check the invariants of the limiter.
 
         Raises:
             Bug: Permits are miscounted, or a waiting job would never reach the ready queue.
         """
-        held = dict.fromkeys(self._pools.values(), 0)
-        for lane in self._assigned.values():
-            for pool in lane.pools:
-                held[pool] += 1
-        for pool in held:
-            if pool.held_count != held[pool] + len(pool.retrying):
+        held = Counter(pool for lane in self._assigned.values() for pool in lane.pools)
+        for pool in self._pools.values():
+            if pool.held_count != held[pool]:
                 raise Bug(
                     f"limit {pool.key} counts {pool.held_count} permits in use, but {held[pool]} of its jobs are "
-                    f"assigned and {len(pool.retrying)} are waiting for a retry"
+                    "assigned"
                 )
-        if not all(map(is_assigned, self._assigned)):
+        if not all(map(self._jobs.is_assigned, self._assigned)):
             raise Bug("a job holds a permit of a limit although it is not assigned to a worker")
         if any(not (lane.active_count or lane.jobs or lane.blocked_on) for lane in self._lanes.values()):
             raise Bug("the limiter did not remove a job queue that no job uses")
@@ -608,6 +531,6 @@ class Limiter:
             # A rate limit may have opened since it admitted a job. That job is dispatched first, so the lane is not
             # stuck.
             if awaited is None or (
-                lane.work_class not in awaited.admitted and self._can_admit(awaited, lane.work_class, job)
+                lane.work_class not in awaited.admitted and self._can_admit(awaited, lane.work_class)
             ):
                 raise Bug(f"jobs are waiting in the limiter's queue {lane.key} although no limit blocks them")

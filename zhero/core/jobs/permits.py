@@ -10,17 +10,23 @@ timestamp may run ahead of the clock by the burst size.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
+from collections.abc import Callable
+from hashlib import blake2b
+from typing import NamedTuple
 
-from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import NO_JOB, JobId
-from ..schema.values import Header, WorkKey
+from ..schema.values import WorkKey
 
-WorkClass = tuple[WorkKey, int]
-"""A key that groups similar jobs. Its form is `((task name, task definition), priority)`."""
+ReadParam = Callable[[bytes, str], bytes | None]
+"""A function that extracts one argument, by name or by dotted path, from a job's encoded arguments.
 
-PoolKey = tuple[str, bytes]
-"""The key of a permit pool: the limit's name, and the encoded value of the limit's `by` argument."""
+The function returns the encoded value, or None if the job has no such argument. Equal values have equal encodings.
+"""
+
+VALUE_MAX_BYTES = 32
+"""The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
 
 SLOW_INTERVAL_US = 1_000_000
 """A rate limit counts as slow if its interval between job starts is at least this many microseconds.
@@ -42,25 +48,58 @@ If a job starts late by less than the tolerance (0.5% of the period), the follow
 """
 
 
+def read_no_param(params: bytes, name: str) -> bytes | None:
+    """Return None, as if the job had no argument called `name`.
+
+    An engine that cannot decode arguments uses this function as its `ReadParam`. A limit with a `by` argument then
+    applies to all its jobs together, and not to each argument value separately.
+    """
+    return None
+
+
+def pool_key(limit: LimitSpec, params: bytes, read_param: ReadParam) -> PoolKey:
+    """Return the key of the pool from which a job with the encoded arguments `params` gets its permit of `limit`."""
+    if not limit.by:
+        return limit.name, b""
+    value = read_param(params, limit.by) or limit.default
+    if len(value) > VALUE_MAX_BYTES:
+        value = b"#" + blake2b(value, digest_size=VALUE_MAX_BYTES).digest()
+    return limit.name, value
+
+
+class WorkClass(NamedTuple):
+    """A key that groups the jobs that share a ready queue.
+
+    Attributes:
+        needs_slot: Whether concurrency limits apply. False for a permit request of a job that already holds a permit.
+    """
+
+    work: WorkKey
+    priority: int
+    needs_slot: bool
+
+
 class Lane:
     """A FIFO queue of waiting jobs that are all subject to the same limits.
 
     Attributes:
+        fifo_keys: The keys of the pools that require strict FIFO order.
+        jobs: The waiting jobs, as an ordered set. It may include jobs that are no longer ready.
         blocked_on: The permit pool for which these jobs are waiting, or None.
         active_count: The number of jobs from this queue that are now in the ready queue or hold permits.
-        rejected_count: The number of jobs at the front that have just failed to acquire their permits.
+        denial: The sequence number of the moment at which the first job lost a permit to another job; 0 if it has not.
     """
 
-    __slots__ = ("active_count", "blocked_on", "header", "jobs", "key", "pools", "rejected_count", "work_class")
+    __slots__ = ("active_count", "blocked_on", "denial", "fifo_keys", "jobs", "key", "pools", "work_class")
 
-    def __init__(self, key: tuple[WorkClass, tuple[PoolKey, ...]], header: Header, pools: list[PermitPool]) -> None:
+    def __init__(self, key: tuple[WorkClass, tuple[PoolKey, ...]], pools: list[PermitPool]) -> None:
         self.key = key
         self.work_class = key[0]
-        self.header = header
         self.pools = pools
-        self.jobs: deque[JobId] = deque()  # may include stale ids
+        self.fifo_keys: tuple[PoolKey, ...] = ()
+        self.jobs: OrderedDict[JobId, None] = OrderedDict()
         self.blocked_on: PermitPool | None = None
-        self.active_count = self.rejected_count = 0
+        self.active_count = self.denial = 0
 
 
 class PermitPool:
@@ -69,56 +108,73 @@ class PermitPool:
     A limit with a `by` argument has a separate pool for each value of that argument.
 
     Attributes:
-        held_count: The number of jobs that hold a permit, because they are assigned or in `retrying`.
-        retrying: The jobs that keep their permit while they wait for a retry.
+        held_count: The number of assigned jobs that hold a permit.
         admitted: The number of this pool's jobs in the ready queue, by task and priority. Zero counts are omitted.
         waiting: The job queues (lanes) that wait for this pool, by task and priority, in the order of service. The dict
             has no empty values.
         lane_count: The number of job queues that use this pool.
-        next_start_us: The time before which no job may start. A job that raises `Snooze` can also set this time.
+        next_start_us: The time before which the rate limit allows no start, apart from its burst.
+        paused_until_ms: The end of the pause that a job has requested with `TooMany`, or 0.
         last_started: The job that started last, or `NO_JOB`.
+        started_at_ms: When the last job started, or 0 if that is not known.
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
     """
 
     __slots__ = (
-        *(
-            "next_start_us",
-            "held_count",
-            "admitted",
-            "retrying",
-            "key",
-            "last_started",
-            "limit",
-            "interval_us",
-            "lane_count",
-            "waiting",
-            "timer_at_ms",
-        ),
+        "admitted",
+        "held_count",
+        "interval_us",
+        "key",
+        "lane_count",
+        "last_started",
+        "limit",
+        "next_start_us",
+        "paused_until_ms",
+        "started_at_ms",
+        "timer_at_ms",
+        "waiting",
     )
 
     def __init__(self, key: PoolKey, limit: LimitSpec) -> None:
         self.key = key
-        self.held_count = self.lane_count = self.next_start_us = self.timer_at_ms = 0
+        self.limit = limit
+        self.interval_us = _interval_us(limit)
+        self.held_count = self.lane_count = self.timer_at_ms = 0
+        self.next_start_us = self.paused_until_ms = self.started_at_ms = 0
         self.last_started = NO_JOB
-        self.retrying: set[JobId] = set()
         self.admitted: dict[WorkClass, int] = {}
-        self.waiting: dict[WorkClass, deque[Lane]] = {}
-        self.set_limit(limit)
+        self.waiting: dict[WorkClass, OrderedDict[Lane, None]] = {}
 
     def set_limit(self, limit: LimitSpec) -> None:
-        """Replace the limit that this pool enforces."""
-        self.limit = limit
-        self.interval_us = limit.per_ms * _PADDED_US_PER_MS // limit.starts + 1 if limit.starts else 0
+        """Replace the limit that this pool enforces. A new rate counts from the last start."""
+        previous, previous_us = self.limit, self.interval_us
+        self.limit, self.interval_us = limit, _interval_us(limit)
+        if self.next_start_us and (self.interval_us, limit.burst) != (previous_us, previous.burst):
+            started_at_ms = self.started_at_ms or (self.next_start_us - previous_us) // _US_PER_MS
+            self.next_start_us = self._fit_to_rate(self.next_start_us, started_at_ms)
 
-    def has_permit(self, job: JobId, now_ms: int, ahead_count: int = 0) -> bool:
-        """Return whether this limit allows `job` to start now, assuming that `ahead_count` other jobs start first."""
-        running = self.limit.running
-        if running:
-            held_count = self.held_count - len(self.retrying) if job in self.retrying else self.held_count
-            if held_count + ahead_count >= running:
-                return False
-        if not (self.interval_us or self.next_start_us):
+    def restore(self, until_ms: int, history: LimitHistory | None) -> None:
+        """Apply the state that an earlier primary has stored; see `LimiterStates`."""
+        next_start_us = until_ms * _US_PER_MS
+        if history is not None:
+            next_start_us = self._fit_to_rate(next_start_us, history.started_at_ms) if history.started_at_ms else 0
+            self.started_at_ms = max(self.started_at_ms, history.started_at_ms)
+            self.paused_until_ms = history.paused_until_ms
+        self.next_start_us = max(self.next_start_us, next_start_us)
+
+    def _fit_to_rate(self, next_start_us: int, started_at_ms: int) -> int:
+        """Return the time closest to `next_start_us` that a start at `started_at_ms` can cause at the current rate."""
+        if not self.interval_us:
+            return 0
+        earliest_us = started_at_ms * _US_PER_MS + self.interval_us - self.limit.per_ms * _TOLERANCE_US_PER_MS
+        return min(max(next_start_us, earliest_us), started_at_ms * _US_PER_MS + self.limit.burst * self.interval_us)
+
+    def has_permit(self, work_class: WorkClass, now_ms: int, ahead_count: int = 0) -> bool:
+        """Return whether this limit allows a job to start now, assuming that `ahead_count` other jobs start first."""
+        if work_class.needs_slot and 0 < self.limit.running <= self.held_count + ahead_count:
+            return False
+        if not (self.interval_us or self.next_start_us or self.paused_until_ms):
             return True
         return self._earliest_start_us(now_ms) + ahead_count * self.interval_us <= now_ms * _US_PER_MS + _US_PER_MS - 1
 
@@ -130,17 +186,26 @@ class PermitPool:
         return self._base_us(now_ms) - (self.limit.burst - 1) * self.interval_us
 
     def _base_us(self, now_ms: int) -> int:
-        return max(self.next_start_us, now_ms * _US_PER_MS - self.limit.per_ms * _TOLERANCE_US_PER_MS)
+        return max(self._used_until_us, now_ms * _US_PER_MS - self.limit.per_ms * _TOLERANCE_US_PER_MS)
+
+    @property
+    def _used_until_us(self) -> int:
+        if not self.paused_until_ms:
+            return self.next_start_us
+        return max(self.next_start_us, self._blocked_until_us(self.paused_until_ms))
+
+    def _blocked_until_us(self, until_ms: int) -> int:
+        # The rate limit saves up no burst allowance while it is blocked.
+        return until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us
 
     def opens_at_ms(self, now_ms: int) -> int:
-        """Return the earliest time at which the rate limit allows the next job to start."""
+        """Return the earliest time at which the rate limit and the pause allow the next job to start."""
         return self._earliest_start_us(now_ms) // _US_PER_MS
 
     def record_start(self, job: JobId, now_ms: int) -> None:
         """Count the start of `job` against the rate limit."""
-        if self.interval_us:
-            self.last_started = job
-            self.next_start_us = self._base_us(now_ms) + self.interval_us
+        self.last_started, self.started_at_ms = job, now_ms
+        self.next_start_us = self._base_us(now_ms) + self.interval_us
 
     def undo_start(self, job: JobId) -> None:
         """Undo `record_start` for a job that was assigned to a worker but never started."""
@@ -160,11 +225,11 @@ class PermitPool:
     @property
     def idle_at_ms(self) -> int:
         """The time after which the pool can be removed without losing rate limiter state."""
-        return -(-self.next_start_us // _US_PER_MS)
+        return -(-self._used_until_us // _US_PER_MS)
 
     def block_until(self, until_ms: int) -> None:
-        """Prevent jobs from starting before `until_ms`. The rate limit saves up no burst allowance during this time."""
-        self.next_start_us = max(self.next_start_us, until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us)
+        """Prevent jobs from starting before `until_ms`."""
+        self.next_start_us = max(self.next_start_us, self._blocked_until_us(until_ms))
 
     @property
     def is_slow(self) -> bool:
@@ -182,3 +247,8 @@ class PermitPool:
         After a failover, the new primary uses this state to keep the same rate.
         """
         return RateLimiterState(*self.key, self.idle_at_ms)
+
+
+def _interval_us(limit: LimitSpec) -> int:
+    """Return the time between two job starts, or 0 if `limit` has no rate."""
+    return limit.per_ms * _PADDED_US_PER_MS // limit.starts + 1 if limit.starts else 0

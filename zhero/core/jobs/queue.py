@@ -8,6 +8,9 @@
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
+The priority and the limits of a job come from the current policy of its task. When a deploy changes that policy, the
+ready jobs of the task are queued again. This needs no log entry, because the queues are not replicated.
+
 A caller that takes a job from a queue must immediately append a log entry for it, or the job is never dispatched. The
 queues hold only ids. An id whose job has changed state is *stale*, and is removed when the queue has too many stale
 ids.
@@ -15,19 +18,22 @@ ids.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sized
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sized
 from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
-from ..schema.constraints import LimitSpec, RateLimiterState
+from ..schema.constraints import TAKE_TASK_PREFIX, RateLimiterState
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
+from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, WorkKey
 from .due import DueQueue
-from .limiter import Limiter, ReadParam
+from .limiter import Arrival, Limiter
+from .permits import ReadParam
 from .ready import ReadyQueues
 from .store import JobStore
 from .uncommitted import UncommittedGroup, UncommittedJobs
@@ -41,6 +47,12 @@ The outdated ids are removed when the queue is longer than this number plus twic
 
 IsPaused = Callable[[str, bytes], bool]
 """A function that returns whether a job is paused, given its task name and encoded arguments."""
+
+
+def _queues(policy: TaskPolicy) -> object:
+    """Return the parts of a policy that determine in which queue a job waits."""
+    limits = [(limit.name, limit.by, limit.default, limit.in_order) for limit in policy.limits]
+    return policy.priority, limits
 
 
 class JobQueue(JobStore):
@@ -58,11 +70,11 @@ class JobQueue(JobStore):
         self.waits_for_commit = False  # on the primary: ready jobs wait until their entry is committed
         self.is_journaled = False  # if so, jobs that ask for no replicas still wait for the journal
         self._checked_state: tuple[int, ...] = ()  # summary of the state at the last `check`
-        self._ready_queues = ReadyQueues(self._is_ready)
+        self._ready_queues = ReadyQueues(self.is_ready)
         self._is_paused: IsPaused | None = None
         self._paused: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
-        self._limiter_states_prune_count = STALE_MAX_COUNT  # above this count, expired limiter states are removed
-        self._task_limits: Mapping[str, LimitSpec] = {}  # by name, from the current task definitions
+        self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
+        self._granted: list[JobId] = []  # permit requests that have acquired their permits
         self._can_dispatch = can_dispatch
         self._last_import_index = -1  # index of the last entry that imported jobs from another shard
         self._due = DueQueue(self._is_delayed_until)
@@ -89,16 +101,60 @@ class JobQueue(JobStore):
         """
         assert self._limiter is not None
         taken: list[JobId] = []
+        refused: list[JobId] = []
         while jobs:
-            taken += [job for job in jobs if self._limiter.try_acquire(job)]
+            refused_count = len(refused)
+            for job in jobs:
+                if not self._limiter.try_acquire(job):
+                    refused.append(job)
+                elif self.header_of(job).task.startswith(TAKE_TASK_PREFIX):
+                    self._granted.append(job)
+                else:
+                    taken.append(job)
+            # If refused jobs counted, they could always use up the turn of the lower priorities.
+            self._ready_queues.uncount(len(refused) - refused_count)
             jobs = self._ready_queues.take(count - len(taken), member, runnable)
+        self._limiter.take_back(refused)
         return taken
 
-    def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Update the limits from the current task definitions. These values override the values stored in the jobs."""
-        self._task_limits = limits
+    def take_granted(self) -> list[JobId]:
+        """Remove and return the permit requests (`Limit.take`) that their limits allow now. They need no worker.
+
+        Call this after the workers have taken their jobs. The caller must assign and finish the requests immediately.
+        """
+        if self._limiter is None:
+            return []
+        requests = {work for work in self._ready_queues.waiting() if work[0].startswith(TAKE_TASK_PREFIX)}
+        others = self.take(len(self._ready_queues), self.primary, requests) if requests else []
+        assert not others
+        granted, self._granted = self._granted, []
+        return granted
+
+    def set_policies(self, policies: Policies) -> None:
+        """Replace the task policies, and apply them to the jobs that are already queued or assigned."""
+        outdated = self._outdated_tasks(policies)
+        self.policies = policies
+        self.coordinated_tasks = {task for task, policy in policies.items() if policy.needs_owner}
+        if outdated:
+            self._requeue(outdated)
         if self._limiter is not None:
-            self._limiter.set_limits(limits)
+            self._limiter.update_limits()
+            for job in self.recorded_jobs() if outdated else ():
+                if self.header_of(job).task in outdated and (self.is_assigned(job) or self.is_retrying(job)):
+                    self._limiter.adopt(job)
+
+    def _outdated_tasks(self, policies: Policies) -> set[str]:
+        """Return the tasks whose ready jobs belong in other queues under `policies`."""
+        known = self.policies
+        outdated = {task for task in known.keys() & policies.keys() if _queues(known[task]) != _queues(policies[task])}
+        # Without a policy, the jobs of a task were queued according to their headers.
+        if new := policies.keys() - known.keys():
+            headers = [*self.headers.by_number, *[record.header for record in self._records.values()]]
+            for header in {id(header): header for header in headers if header.task in new}.values():
+                stored = TaskPolicy(header.priority, header.limits)
+                if _queues(stored) != _queues(policies[header.task]._replace(priority=priority_of(header, policies))):
+                    outdated.add(header.task)
+        return outdated
 
     def admit_limited(self, read_param: ReadParam, now_ms: int) -> bool:
         """Move the jobs that their limits now allow to start to the ready queues. Return whether any job was moved.
@@ -108,12 +164,9 @@ class JobQueue(JobStore):
         limiter = self._limiter
         if limiter is None or limiter.is_idle(now_ms):
             return False
-        if len(self.limiter_states) > self._limiter_states_prune_count:
-            for key in [key for key, until_ms in self.limiter_states.items() if until_ms <= now_ms]:
-                del self.limiter_states[key]
-            self._limiter_states_prune_count = STALE_MAX_COUNT + 2 * len(self.limiter_states)
+        self.limiter_states.prune(now_ms)
         size_before = len(self._ready_queues)
-        limiter.process_pending(read_param, self.recorded_jobs, self._retrying_jobs, is_inherited=self.epoch > 1)
+        limiter.process_pending(read_param, self.recorded_jobs, is_inherited=self.epoch > 1)
         has_admitted = len(self._ready_queues) > size_before
         self._prune_if_needed()
         return has_admitted
@@ -125,21 +178,13 @@ class JobQueue(JobStore):
         """
         return [] if self._limiter is None else self._limiter.limiter_states_of(jobs)
 
-    def block_limits_until(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
-        """Prevent the jobs that share a limit with `job` from starting before `until_ms`.
-
-        Return the rate limiter states that must be replicated.
-        """
-        return [] if self._limiter is None else self._limiter.block_until(job, until_ms)
-
-    def _retrying_jobs(self) -> list[JobId]:
-        """Return the jobs that have run before and are now delayed or ready for another attempt."""
-        waiting_states, records = (JobState.DELAYED, JobState.READY), self._records.items()
-        return [
-            job
-            for job, record in records
-            if record.attempt and record.state in waiting_states and not record.is_completed_step
-        ]
+    def is_retrying(self, job: JobId) -> bool:
+        """Return whether `job` has run before and is now delayed or ready for another attempt."""
+        record = self._records.get(job)
+        if record is None or not record.attempt or record.is_completed_step:
+            return False
+        is_retried_dead_letter = record.outcome is not None and not (record.tries or record.due_at_ms)
+        return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_dead_letter
 
     @property
     def has_broadcasts(self) -> bool:
@@ -185,7 +230,13 @@ class JobQueue(JobStore):
 
     def blocked_work(self) -> dict[WorkKey, int]:
         """Count the ready jobs that a concurrency or rate limit blocks, for each task and code version."""
-        return {} if self._limiter is None else self._limiter.waiting_by_work()
+        counts: Counter[WorkKey] = Counter()
+        for (work, _), count in self._blocked_counts().items():
+            counts[work] += count
+        return dict(counts)
+
+    def _blocked_counts(self) -> dict[tuple[WorkKey, str], int]:
+        return {} if self._limiter is None else self._limiter.blocked_counts()
 
     def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
         """Yield statistics about the waiting jobs, as `(task name, values)` pairs.
@@ -199,7 +250,7 @@ class JobQueue(JobStore):
             yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
         for (task, _), count in self.blocked_work().items():
             yield task, (0, count, 0, 0) if task in paused_tasks else (0, 0, count, 0)
-        for job in filter(self._is_ready, self._paused):
+        for job in filter(self.is_ready, self._paused):
             yield self.header_of(job).task, (0, 1, 0, 0)
         for (task, _), job in self._ready_queues.heads():
             if task in paused_tasks:
@@ -212,7 +263,10 @@ class JobQueue(JobStore):
 
     def waiting_by_limit(self) -> dict[str, int]:
         """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
-        return {} if self._limiter is None else self._limiter.waiting_by_limit()
+        counts: Counter[str] = Counter()
+        for (_, name), count in self._blocked_counts().items():
+            counts[name] += count
+        return dict(counts)
 
     def opens_at_ms(self) -> int | None:
         """Return the next time at which a rate limit allows a waiting job to start, or None if no job is waiting."""
@@ -233,13 +287,14 @@ class JobQueue(JobStore):
         """Yield all delayed jobs, earliest first, and remove each from the due queue as it is yielded."""
         return self._due.take_all()
 
-    def _is_ready(self, job: JobId) -> bool:
+    def is_ready(self, job: JobId) -> bool:
+        """Return whether `job` may be dispatched, apart from its limits."""
         if job in self.ready:
             return True
         record = self._records.get(job)
         return record is not None and record.state is JobState.READY and not self.unique.is_blocked(record)
 
-    def _ready_at_ms(self, job: JobId) -> int:
+    def ready_at_ms(self, job: JobId) -> int:
         """Return the time at which a ready job became ready."""
         packed = self.ready.get(job)
         if packed is not None:
@@ -272,7 +327,7 @@ class JobQueue(JobStore):
         if self.waits_for_commit and (replica_count or self.is_journaled):
             self.uncommitted.add(replica_count, UncommittedGroup(self.last_index, header, jobs, target, front))
         else:
-            self._push(header, jobs, target, front, imported=self.last_index == self._last_import_index)
+            self._push(header, jobs, target, front, is_old=self.last_index == self._last_import_index)
 
     def set_paused(self, is_paused: IsPaused | None, tasks: Container[str]) -> None:
         """Replace the rule that pauses individual jobs, and apply it to the jobs that are already queued.
@@ -280,20 +335,34 @@ class JobQueue(JobStore):
         `tasks` must contain every task that the old rule or the new rule affects.
         """
         self._is_paused = is_paused
+        self._requeue(tasks)
+
+    def _requeue(self, tasks: Container[str]) -> None:
+        """Remove the ready jobs of `tasks` and the paused jobs from their queues, and queue them again by age."""
         paused, self._paused = self._paused, {}
-        waiting = self._ready_queues.take_tasks(tasks)
+        limited = () if self._limiter is None else self._limiter.take_tasks(tasks)
+        waiting = dict.fromkeys([*paused, *self._ready_queues.take_tasks(tasks), *limited])
+        # Jobs that were enqueued in the same millisecond have increasing ids.
+        jobs = sorted(filter(self.is_ready, waiting), key=lambda job: (self.ready_at_ms(job), job))
+        for (header, target), group in groupby(jobs, self._header_and_target):
+            self._push(header, list(group), target, front=False, is_old=True)
+
+    def _header_and_target(self, job: JobId) -> tuple[Header, Incarnation | None]:
+        record = self._records.get(job)
+        return (self.header_of(job), None) if record is None else (record.header, record.target)
+
+    def _withdraw(self, record: JobRecord) -> None:
+        """Remove a waiting job from the queues. Call this before the job's arguments or header change."""
+        header = record.header
+        self._ready_queues.discard(header.work_key, priority_of(header, self.policies), record.job)
         if self._limiter is not None:
-            waiting = list(dict.fromkeys([*waiting, *self._limiter.take_tasks(tasks)]))
-        for job in [*paused, *waiting]:
-            if self._is_ready(job):
-                record = self._records.get(job)
-                self._push(self.header_of(job), [job], None if record is None else record.target, front=False)
+            self._limiter.withdraw(record.job)
 
     def _set_aside_paused(self, header: Header, jobs: list[JobId], is_paused: IsPaused) -> list[JobId]:
         """Move the paused jobs among `jobs` to a separate list, and return the jobs that are not paused."""
         unpaused: list[JobId] = []
         for job in jobs:
-            found = self._lookup(job)
+            found = self.lookup(job)
             if is_paused(header.task, b"" if found is None else found[1]):
                 self._paused[job] = None
             else:
@@ -301,32 +370,21 @@ class JobQueue(JobStore):
         return unpaused
 
     def _push(
-        self, header: Header, jobs: list[JobId], target: Incarnation | None, front: bool, *, imported: bool = False
+        self, header: Header, jobs: list[JobId], target: Incarnation | None, front: bool, *, is_old: bool = False
     ) -> None:
+        """Queue ready jobs. `is_old` means that they have already waited in another shard or another queue."""
         self.has_queued = True
         if self._is_paused is not None:
             jobs = self._set_aside_paused(header, jobs, self._is_paused)
-        if header.limits and header.scope == "any":
+        if (header.limits or header.task in self.coordinated_tasks) and limits_of(header, self.policies):
             if self._limiter is None:
-                self._limiter = Limiter(
-                    self._lookup,
-                    self._is_ready,
-                    self._is_assigned,
-                    lambda header, job: self._ready_queues.push(header, [job], None),
-                    self.limiter_states,
-                    self._ready_at_ms,
-                )
-                self._limiter.set_limits(self._task_limits)
-            self._limiter.add_ready(header, jobs, front=front)
-            if imported and header.is_unshared:  # a chunk lists these jobs last, regardless of enqueue order
-                self._limiter.restore_order()
-            self._prune_if_needed()
-            return
-        if front:
+                self._limiter = Limiter(self, self._ready_queues.push_admitted)
+            self._limiter.add_ready(header, jobs, Arrival.RETURNED if front else Arrival.OLD if is_old else Arrival.NEW)
+        elif front:
             for job in jobs:
-                self._ready_queues.push_front(header, job, target)
+                self._ready_queues.push_front(header, job, target, priority_of(header, self.policies))
         else:
-            self._ready_queues.push(header, jobs, target)
+            self._ready_queues.push(header, jobs, target, priority_of(header, self.policies))
         self._prune_if_needed()
 
     def release_committed(self, commit_index: Callable[[int], int]) -> bool:
@@ -337,8 +395,8 @@ class JobQueue(JobStore):
         """
         groups, ready = self.uncommitted.take_committed(commit_index), self.ready
         for group in groups:
-            jobs = [job for job in group.jobs if job in ready or self._is_ready(job)]
-            self._push(group.header, jobs, group.target, group.front, imported=group.index <= self._last_import_index)
+            jobs = [job for job in group.jobs if job in ready or self.is_ready(job)]
+            self._push(group.header, jobs, group.target, group.front, is_old=group.index <= self._last_import_index)
         return bool(groups)
 
     def single_ready_job(self) -> tuple[int, UncommittedGroup] | None:
@@ -353,7 +411,8 @@ class JobQueue(JobStore):
         match [*self.uncommitted.queues.items()]:
             case [(replica_count, [group])] if len(group.jobs) == 1:
                 header, job = group.header, group.jobs[0]
-                is_special = header.scope == "all" or header.once or header.limits or job in self.occurrences
+                is_coordinated = header.limits or header.task in self.coordinated_tasks
+                is_special = header.scope == "all" or header.once or is_coordinated or job in self.occurrences
                 return (replica_count, group) if job in self.ready and not is_special else None
             case _:
                 return None
@@ -380,7 +439,8 @@ class JobQueue(JobStore):
         def is_shared(group: UncommittedGroup) -> bool:
             header = group.header
             runs = group.target is None and header.scope == "any" and not header.once and header.work_key in runnable
-            return runs and not header.limits and self.occurrences.keys().isdisjoint(group.jobs)
+            is_coordinated = header.limits or header.task in self.coordinated_tasks
+            return runs and not is_coordinated and self.occurrences.keys().isdisjoint(group.jobs)
 
         def was_assigned(group: UncommittedGroup) -> bool:
             return group.front or not self._records.keys().isdisjoint(group.jobs)
@@ -406,7 +466,7 @@ class JobQueue(JobStore):
         if limited_count > max_count and self._limiter is not None:
             self._limiter.prune()
         if len(self._paused) > max_count:
-            self._paused = {job: None for job in self._paused if self._is_ready(job)}
+            self._paused = {job: None for job in self._paused if self.is_ready(job)}
 
     # --- importing ----------------------------------------------------------------------------------------------------
 
@@ -418,7 +478,8 @@ class JobQueue(JobStore):
         """
         if not self._contains_none(chunk.jobs):
             raise self._bug("cannot add a job from another shard: the job is already in this shard")
-        self._last_import_index = self.last_index
+        if chunk.ready or chunk.records:
+            self._last_import_index = self.last_index
         numbers = [self.headers.intern(header).to_bytes(4) for header in chunk.headers]
         ready, delayed = chunk.ready, chunk.delayed
         if any(int.from_bytes(number) != position for position, number in enumerate(numbers)):
@@ -447,7 +508,12 @@ class JobQueue(JobStore):
             if len(self.dead) > self.limits.dead_max_count:
                 self._remove_dead_letter(next(iter(self.dead)))
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)
-        self.store_limiter_states(chunk.limiter_states)
+        self.limiter_states.add(chunk.limiter_states)
+        self.limiter_states.merge(chunk.limit_histories)
+        if self._limiter is not None:
+            self._limiter.reload_states(
+                [(item.name, item.value) for items in (chunk.limiter_states, chunk.limit_histories) for item in items]
+            )
         self.keyed.update(chunk.keyed)
         self.results.merge(chunk.results, chunk.keyed_ids, chunk.tombstones)
         self._prune_if_needed()
@@ -462,11 +528,11 @@ class JobQueue(JobStore):
         self.steps.update(record)
         if record.worker is not None:
             self._assign_to(record, record.worker)
-            if self._limiter is not None and record.header.limits:
-                self._limiter.adopt(record.job)
+        if self._limiter is not None and (record.worker is not None or record.attempt):
+            self._limiter.adopt(record.job)
         if record.state is JobState.READY:
             # A job with a shared header has a record only if it was assigned before, so it was first in its lane.
-            was_first = bool(record.header.limits) and not record.header.is_unshared
+            was_first = bool(limits_of(record.header, self.policies)) and not record.header.is_unshared
             self._enqueue_ready(record.header, [record.job], record.target, front=was_first)
         elif record.state is JobState.DELAYED:
             self._due.push(record.due_at_ms, record.job)
@@ -515,7 +581,7 @@ class JobQueue(JobStore):
                 if record.state is JobState.READY and not self.unique.is_blocked(record)
             }
         if self._limiter is not None:
-            self._limiter.check(self._is_assigned)
+            self._limiter.check()
             ready.difference_update(self._limiter)
         if ready:
             ready.difference_update(self._ready_queues if self.has_queued else (), self._paused)

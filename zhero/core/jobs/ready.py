@@ -33,11 +33,12 @@ class ReadyQueue:
     Empty FIFOs and empty priority levels are removed.
     """
 
-    __slots__ = ("_levels", "_order", "_taken_count", "size")
+    __slots__ = ("_discarded", "_levels", "_order", "_taken_count", "size")
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[WorkKey, deque[JobId]]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
+        self._discarded: dict[tuple[int, WorkKey], set[JobId]] = {}  # ids that are stale in one FIFO only
         self._taken_count = 0
         self.size = 0  # number of queued ids, including stale ones
 
@@ -55,6 +56,8 @@ class ReadyQueue:
         if jobs:
             self._get_fifo(work, priority).extend(jobs)
             self.size += len(jobs)
+            if (priority, work) in self._discarded:
+                self._discarded[priority, work].difference_update(jobs)
 
     def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Put a job at the front of the FIFO for its task (`work`) and priority.
@@ -63,6 +66,22 @@ class ReadyQueue:
         """
         self._get_fifo(work, priority).appendleft(job)
         self.size += 1
+        if (priority, work) in self._discarded:
+            self._discarded[priority, work].discard(job)
+
+    def discard(self, work: WorkKey, priority: int, job: JobId) -> None:
+        """Treat `job` as stale in one FIFO, even while it is ready, until it is added to that FIFO again."""
+        if work in self._levels.get(priority, ()):
+            self._discarded.setdefault((priority, work), set()).add(job)
+
+    def _ready_in(self, priority: int, work: WorkKey, is_ready: IsReady) -> IsReady:
+        """Return a function like `is_ready` that also rejects the jobs that were discarded from one FIFO."""
+        discarded = self._discarded.get((priority, work))
+        return (lambda job: job not in discarded and is_ready(job)) if discarded else is_ready
+
+    def uncount(self, count: int) -> None:
+        """Undo the effect that the last `count` taken jobs had on the turn of the lower priorities."""
+        self._taken_count -= count
 
     def _get_fifo(self, work: WorkKey, priority: int) -> deque[JobId]:
         level = self._levels.get(priority)
@@ -78,6 +97,8 @@ class ReadyQueue:
         """Remove the FIFO of one task (`work`) and priority. Remove the priority level too if it has no other FIFO."""
         level = self._levels[priority]
         del level[work]
+        if self._discarded:
+            self._discarded.pop((priority, work), None)
         if not level:
             del self._levels[priority]
             self._order.remove(-priority)
@@ -89,7 +110,7 @@ class ReadyQueue:
         O(priorities + tasks) otherwise.
         """
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
-        if len(self._order) == 1:
+        if len(self._order) == 1 and not self._discarded:
             self._take_from_single_fifo(count, is_ready, runnable, taken)
         while len(taken) < count:
             for negated in self._priority_order():
@@ -139,10 +160,11 @@ class ReadyQueue:
             else:
                 return None
             fifo = level[work]
+            is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
             while fifo:
                 job = fifo.popleft()
                 self.size -= 1
-                if is_ready(job):
+                if is_queued(job):
                     if not fifo:
                         self._remove_fifo(priority, work)
                     elif len(level) > 1:
@@ -159,7 +181,8 @@ class ReadyQueue:
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
             for work, fifo in list(level.items()):
-                while fifo and not is_ready(fifo[0]):
+                is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
+                while fifo and not is_queued(fifo[0]):
                     fifo.popleft()
                     self.size -= 1
                 if fifo:
@@ -194,11 +217,11 @@ class ReadyQueue:
     def prune(self, is_ready: IsReady) -> None:
         """Remove duplicate ids, and the ids of jobs that are no longer ready."""
         live = [
-            (work, priority, [job for job in dict.fromkeys(fifo) if is_ready(job)])
+            (work, priority, list(filter(self._ready_in(priority, work, is_ready), dict.fromkeys(fifo))))
             for priority, level in self._levels.items()
             for work, fifo in level.items()
         ]
-        self._levels, self._order, self.size = {}, [], 0
+        self._levels, self._order, self._discarded, self.size = {}, [], {}, 0
         for work, priority, jobs in live:
             self.push(work, priority, jobs)
 
@@ -257,13 +280,25 @@ class ReadyQueues:
         """Remove and return all queued job ids of `tasks`, in FIFO order. Some jobs may no longer be ready."""
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
-    def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None) -> None:
+    def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None, priority: int = 0) -> None:
         """Queue jobs that have become ready. If `target` is not None, the jobs are reserved for that member."""
-        self._queue_of(header, target).push(header.work_key, header.priority, jobs)
+        self._queue_of(header, target).push(header.work_key, priority, jobs)
 
-    def push_front(self, header: Header, job: JobId, target: Incarnation | None) -> None:
+    def push_admitted(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
+        """Queue jobs that the limiter has admitted. Any member can run them."""
+        self._shared.push(work, priority, jobs)
+
+    def discard(self, work: WorkKey, priority: int, job: JobId) -> None:
+        """Remove a job that any member can run from the FIFO for its former task definition and priority."""
+        self._shared.discard(work, priority, job)
+
+    def uncount(self, count: int) -> None:
+        """Record that `count` of the jobs that were just taken are not dispatched, because a limit refused them."""
+        self._shared.uncount(count)
+
+    def push_front(self, header: Header, job: JobId, target: Incarnation | None, priority: int = 0) -> None:
         """Put a job at the front of its queue, after a worker has returned the job."""
-        self._queue_of(header, target).push_front(header.work_key, header.priority, job)
+        self._queue_of(header, target).push_front(header.work_key, priority, job)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` jobs for `member`.

@@ -236,7 +236,7 @@ class Shard(JobQueue):
 
     def _apply_assigned(self, entry: Assigned) -> None:
         if entry.limiter_states:
-            self.store_limiter_states(entry.limiter_states)
+            self.limiter_states.add(entry.limiter_states, entry.at_ms)
         ready, occurrences, worker = self.ready, self.occurrences, entry.worker
         in_flight_batches, in_flight_jobs = self.in_flight_batches, self.in_flight_jobs
         prefix, in_flight = b"", None  # jobs that were enqueued together have the same prefix
@@ -373,7 +373,7 @@ class Shard(JobQueue):
         job = entry.job
         self._require_transition(job, entry)
         record = self.records[job]
-        self.store_limiter_states(entry.limiter_states)
+        self.limiter_states.add(entry.limiter_states)
         self._set_state(record, JobState.DELAYED)
         self.bytes -= record.size
         record.tries += entry.uses_retry
@@ -432,8 +432,7 @@ class Shard(JobQueue):
         job, due_at_ms = entry.job, entry.due_at_ms
         self._require_transition(job, entry)
         record = self._ensure_record(job)
-        if self._limiter is not None:
-            self._limiter.withdraw(job)
+        self._withdraw(record)
         self.bytes += len(entry.params) - len(record.params) - len(record.checkpoint)
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
@@ -520,7 +519,7 @@ class Shard(JobQueue):
             if record.state is JobState.DOUBTFUL:
                 record.target = None  # the worker is known now, so the job is no longer in doubt
             self._assign_to(record, entry.worker)
-            if self._limiter is not None and record.header.limits:
+            if self._limiter is not None:
                 self._limiter.adopt(job)
             self._set_state(record, JobState.ASSIGNED)
             self.steps.update(record)

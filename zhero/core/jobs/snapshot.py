@@ -10,7 +10,6 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from ..schema.constraints import RateLimiterState
 from ..schema.ids import JobId
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
@@ -81,13 +80,11 @@ def export_schedules(shard: Shard) -> Chunk:
     chunks that contain those jobs.
     """
     schedules = [replace(schedule) for schedule in shard.schedules.values()]
-    limiter_states = [
-        RateLimiterState(name, value, until_ms) for (name, value), until_ms in shard.limiter_states.items()
-    ]
     return Chunk(
         schedules=schedules,
         occurrences=[(job, task, number) for job, (task, number) in shard.occurrences.items()],
-        limiter_states=limiter_states,
+        limiter_states=shard.limiter_states.export(),
+        limit_histories=list(shard.limiter_states.histories.values()),
         known_logs=list(shard.lineage.known.items()),
     )
 

@@ -16,14 +16,14 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
 from ..limits import Limits
-from ..schema.constraints import RateLimiterState
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
+from ..schema.policies import Policies, priority_of
 from ..schema.records import (
     PREFIX_BYTES,
     BroadcastState,
@@ -36,14 +36,13 @@ from ..schema.records import (
 from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
 from .limiter import Limiter
+from .limiter_states import LimiterStates
 from .lineage import Lineage
-from .permits import PoolKey
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .unique import UniqueJobs
 
-LIMITER_STATES_MAX_COUNT = 10_000
 STALE_KEYS_MAX_COUNT = 1000
 """The threshold for removing finished jobs from the index that maps schedule keys to jobs.
 
@@ -104,7 +103,8 @@ class JobStore:
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
         self._state_counts = dict.fromkeys(JobState, 0)  # number of records in each state
         self._limiter: Limiter | None = None  # created when the first job with limits becomes ready
-        self.limiter_states: dict[PoolKey, int] = {}  # pool -> time until which it is used up; least recently set first
+        self.limiter_states = LimiterStates()
+        self.policies: Policies = {}  # set only on the primary
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -385,7 +385,7 @@ class JobStore:
             task=header.task,
             scope=header.scope,
             state=record.state,
-            priority=header.priority,
+            priority=priority_of(header, self.policies),
             params=record.params,
             attempt=record.attempt,
             tries=record.tries,
@@ -429,7 +429,7 @@ class JobStore:
         finished = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
         return len(finished.union(steps.completed))
 
-    def _lookup(self, job: JobId) -> tuple[Header, bytes] | None:
+    def lookup(self, job: JobId) -> tuple[Header, bytes] | None:
         """Return the header and the encoded arguments of an unfinished job, or None if the job is not found.
 
         This method does not search the delayed jobs that are stored as bytes.
@@ -440,7 +440,8 @@ class JobStore:
         record = self._records.get(job)
         return None if record is None else (record.header, record.params)
 
-    def _is_assigned(self, job: JobId) -> bool:
+    def is_assigned(self, job: JobId) -> bool:
+        """Return whether `job` is assigned to a worker, or is running."""
         record = self._records.get(job)
         return job in self.in_flight_batches if record is None else record.worker is not None
 
@@ -504,21 +505,12 @@ class JobStore:
         self._decrease_assigned(worker, 1)
         return worker
 
-    def store_limiter_states(self, limiter_states: Iterable[RateLimiterState]) -> None:
-        """Store the states of rate limiters in the shard, so that the rate limits still hold after a failover."""
-        for name, value, until_ms in limiter_states:
-            self.limiter_states[name, value] = max(until_ms, self.limiter_states.pop((name, value), 0))
-            if len(self.limiter_states) > LIMITER_STATES_MAX_COUNT:
-                del self.limiter_states[next(iter(self.limiter_states))]
-            if self._limiter is not None:
-                self._limiter.apply_limiter_state((name, value), until_ms)
-
     def _unassign_for_retry(self, record: JobRecord, *, has_started: bool = True) -> None:
         """Remove a job from its worker so that the job can run again.
 
         This also updates the counts of the job's concurrency and rate limits.
         """
-        if self._limiter is not None and record.header.limits:
+        if self._limiter is not None:
             self._limiter.release(record.job, will_retry=True, has_started=has_started)
         self._unassign(record)
 
@@ -540,7 +532,7 @@ class JobStore:
         jobs, header, at_ms = batch.jobs, batch.header, batch.at_ms
         if header is None:
             return
-        if self._limiter is not None and header.limits:
+        if self._limiter is not None:
             for job in jobs:
                 self._limiter.release(job)
         count, origins = len(jobs), self.lineage.origins

@@ -9,7 +9,7 @@ not dispatched, and replies to callers wait (`ShardLog.when_committed`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import field
 
 from ...errors import Bug
@@ -18,12 +18,12 @@ from ..jobs.lineage import log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
-from ..schema.constraints import LimitSpec
 from ..schema.entries import Entry, PrimaryRejoined, Put, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import AppendEntries
 from ..schema.payloads import params_bytes
+from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
 from .roles import Role, checked_transition
@@ -321,7 +321,7 @@ class LocalShards:
         logs: The logs of these shards.
     """
 
-    __slots__ = ("_has_journal", "_journal_is_late", "_limits", "_pause", "delayed", "logs", "on_new", "own")
+    __slots__ = ("_has_journal", "_journal_is_late", "_pause", "delayed", "logs", "on_new", "own", "policies")
 
     def __init__(self, own: ShardLog) -> None:
         self.own = own
@@ -331,7 +331,7 @@ class LocalShards:
         self.on_new: Callable[[ShardLog], None] | None = None
         self._has_journal = self._journal_is_late = False
         self._pause: tuple[IsPaused | None, Collection[str]] = (None, ())
-        self._limits: Mapping[str, LimitSpec] = {}
+        self.policies: Policies = {}
 
     def set_paused(self, is_paused: IsPaused | None, tasks: Collection[str]) -> None:
         """Set the function that decides which jobs of `tasks` are paused. It applies to current and future shards."""
@@ -339,11 +339,11 @@ class LocalShards:
         for log in self:
             log.shard.set_paused(is_paused, {*previous[1], *tasks})
 
-    def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
-        """Set the concurrency limits and rate limits, by name. They apply to current and future shards."""
-        self._limits = limits
+    def set_policies(self, policies: Policies) -> None:
+        """Set the policies of the tasks. They apply to current and future shards."""
+        self.policies = policies
         for log in self:
-            log.shard.set_limits(limits)
+            log.shard.set_policies(policies)
 
     def enable_journal(self) -> None:
         """Start journaling the entries of current and future shards."""
@@ -388,7 +388,7 @@ class LocalShards:
         if log.journaled_index is None:
             self.prepare(log)
         log.shard.set_paused(*self._pause)
-        log.shard.set_limits(self._limits)
+        log.shard.set_policies(self.policies)
         if self.on_new is not None:
             self.on_new(log)
         return log

@@ -6,6 +6,20 @@ from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
 from .payloads import NO_PARAMS
+from .versions import Version
+
+ALL_TASKS = "all tasks ()"
+"""The name of the concurrency limit that applies to all tasks together. The node setting `max_running` creates it."""
+TAKE_TASK_PREFIX = "take "
+"""The prefix of the names of the internal tasks that implement `Limit.take`, as in "take stripe".
+
+A job of such a task is a *permit request*. The primary finishes it as soon as its limit allows, without a worker.
+"""
+HOLDS_PERMIT = ("zhero-holds-permit", "1")
+"""The carried header of a permit request whose caller is a job that already holds a permit of the same limit."""
+
+PoolKey = tuple[str, bytes]
+"""The key of a permit pool: the limit's name, and the encoded value of the limit's `by` argument."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,8 +30,8 @@ class LimitSpec:
         name: The name of the limit. The generated name of a single task's own limit contains brackets, which
             distinguishes it from the names of shared limits.
         running: The maximum number of jobs that run at once; 0 means unlimited.
-        by: The name of a task parameter. Each value of that parameter has its own limit. If empty, all jobs share one
-            limit.
+        by: The name of a task parameter, or a dotted path to a field of it. Each value has its own limit. If empty, all
+            jobs share one limit.
         default: The encoded value of the `by` parameter for jobs that omit this argument.
         in_order: Whether jobs run in strict FIFO order, so that a job that waits for a retry blocks later jobs.
         starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
@@ -86,7 +100,7 @@ class UniqueKey:
 class RateLimiterState(NamedTuple):
     """The time until which a limit prevents jobs from starting.
 
-    A limit blocks jobs when its rate limit has been reached. A job can also raise `Snooze` to postpone all jobs that
+    A limit blocks jobs when its rate limit has been reached. A job can also raise `TooMany` to postpone all jobs that
     share its limit.
 
     Attributes:
@@ -98,3 +112,50 @@ class RateLimiterState(NamedTuple):
     name: str
     value: bytes
     until_ms: int
+
+
+class LimitPause(NamedTuple):
+    """A pause of a limit, because a job raised `TooMany`. Of two pauses of one limit, the greater tuple wins.
+
+    Attributes:
+        version: The log position at which the pause was set or lifted.
+        since_ms: When the pause began, on the primary's clock.
+        task: The task of the job that raised `TooMany`.
+        where: The encoded argument that selects the paused jobs, or `NO_PARAMS` if there is none that can be shown.
+    """
+
+    version: Version
+    is_lifted: bool
+    until_ms: int
+    since_ms: int
+    task: str
+    where: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class LimitHistory:
+    """The last start and the last pause of a limit. Unlike `RateLimiterState`, they stay valid if the rate changes.
+
+    Attributes:
+        name: The name of the limit.
+        value: The encoded argument value, if there is a separate limit for each value of a parameter.
+        started_at_ms: When the last job started, on the primary's clock; 0 if that was not recorded.
+    """
+
+    name: str
+    value: bytes
+    started_at_ms: int = 0
+    pause: LimitPause | None = None
+
+    @property
+    def paused_until_ms(self) -> int:
+        """The end of the last pause, or 0 if there was none or it was lifted."""
+        return 0 if self.pause is None or self.pause.is_lifted else self.pause.until_ms
+
+    def shifted(self, offset_ms: int) -> LimitHistory:
+        """Return a copy with `offset_ms` added to all timestamps."""
+        pause = self.pause
+        if pause is not None:
+            pause = pause._replace(until_ms=pause.until_ms + offset_ms, since_ms=pause.since_ms + offset_ms)
+        started_at_ms = max(1, self.started_at_ms + offset_ms) if self.started_at_ms else 0
+        return LimitHistory(self.name, self.value, started_at_ms, pause)

@@ -55,11 +55,13 @@ class Assigned:
     Attributes:
         limiter_states: The new states of the jobs' rate limiters, which let a new primary keep the same rate after a
             failover. Only limiters with a long interval between jobs are included.
+        at_ms: The time of the assignment if there are `limiter_states`, and otherwise 0.
     """
 
     jobs: list[JobId]
     worker: Incarnation
     limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
+    at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -120,7 +122,7 @@ class RetryAt:
     Attributes:
         uses_retry: Whether the attempt counts towards the job's maximum number of retries.
         limiter_states: The times until which the job's limits block other jobs. This is set only if the job raised
-            `Snooze` to postpone all jobs that share its limits.
+            `TooMany` to postpone all jobs that share its limits.
     """
 
     job: JobId

@@ -100,6 +100,7 @@ class TaskPaused:
         since_ms: How long ago the jobs were paused or resumed.
         ends_in_ms: The time until the jobs resume automatically; 0 if they stay paused until a user resumes them.
         is_lifted: Whether the jobs were resumed.
+        limit: The name of the paused limit, if a job has raised `TooMany`. Empty for a user's pause.
     """
 
     task: str
@@ -107,6 +108,7 @@ class TaskPaused:
     since_ms: int
     ends_in_ms: int
     is_lifted: bool = False
+    limit: str = ""
 
 
 @dataclass(slots=True)

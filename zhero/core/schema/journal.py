@@ -237,6 +237,7 @@ def consistent_subset(chunk: Chunk) -> Chunk:
         dead=chunk.dead,
         schedules=chunk.schedules,
         limiter_states=chunk.limiter_states,
+        limit_histories=chunk.limit_histories,
     )
     live = set(subset.jobs)
     tasks = {schedule.task for schedule in subset.schedules}

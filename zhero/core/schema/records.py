@@ -13,7 +13,7 @@ from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
-from .constraints import RateLimiterState
+from .constraints import LimitHistory, RateLimiterState
 from .ids import NO_JOB, JobId
 from .members import Incarnation
 from .payloads import ENCODED_NONE
@@ -289,6 +289,7 @@ class Chunk:
             `jobs/lineage.py`).
         progress: Newer checkpoints and attempt counts for jobs that the receiving shard already has. Set only in an
             `Imported` log entry.
+        limit_histories: The last start and the last pause of the limits in `limiter_states`.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -308,6 +309,7 @@ class Chunk:
     origins: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
     known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     progress: list[JobProgress] = field(default_factory=list[JobProgress])
+    limit_histories: list[LimitHistory] = field(default_factory=list[LimitHistory])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -317,7 +319,7 @@ class Chunk:
     def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
-        self.known_logs = other.known_logs
+        self.known_logs, self.limit_histories = other.known_logs, other.limit_histories
 
     def all_job_ids(self) -> list[JobId]:
         """Return the ids of all jobs in the chunk, possibly with duplicates. Ids in `tombstones` are not included."""
@@ -348,6 +350,7 @@ class Chunk:
             keyed_ids=[(job, at_ms + offset_ms) for job, at_ms in self.keyed_ids],
             tombstones=[(job, at_ms + offset_ms) for job, at_ms in self.tombstones],
             limiter_states=[item._replace(until_ms=item.until_ms + offset_ms) for item in self.limiter_states],
+            limit_histories=[item.shifted(offset_ms) for item in self.limit_histories],
         )
 
     def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:

@@ -37,7 +37,7 @@ from ..limits import (
     UNIQUE_KEY_MAX_BYTES,
     VERSION_MAX,
 )
-from .constraints import LimitSpec, RateLimiterState, UniqueKey, UniqueRule
+from .constraints import LimitHistory, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from .definitions import DEFINITION_MAX_LENGTH
 from .entries import (
     Assigned,
@@ -243,7 +243,9 @@ def is_valid_entry(entry: Entry) -> bool:
         case Put():
             return is_valid_header(entry.header) and _is_name(entry.header.task) and entry.log_id >= 0
         case Assigned():
-            return not entry.limiter_states or _are_valid_limiter_states(entry.limiter_states)
+            return not entry.limiter_states or (
+                _are_valid_limiter_states(entry.limiter_states) and are_valid_numbers(entry.at_ms)
+            )
         case Done() | DeadLettered() | BroadcastStarted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
@@ -289,6 +291,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
             for item in chunk.schedules
         )
         and _are_valid_limiter_states(chunk.limiter_states)
+        and all(map(_is_valid_limit_history, chunk.limit_histories))
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in chunk.origins)
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
         and all(
@@ -304,6 +307,19 @@ def is_valid_chunk(chunk: Chunk) -> bool:
 def _are_valid_limiter_states(states: list[RateLimiterState]) -> bool:
     return all(
         _is_timestamp(item.until_ms) and len(item.name) <= LIMIT_NAME_MAX and len(item.value) <= 64 for item in states
+    )
+
+
+def _is_valid_limit_history(history: LimitHistory) -> bool:
+    pause = history.pause
+    return _are_valid_limiter_states([RateLimiterState(history.name, history.value, history.started_at_ms)]) and (
+        pause is None
+        or (
+            are_valid_numbers(*pause.version)
+            and all(map(_is_timestamp, (pause.since_ms, pause.until_ms)))
+            and _is_name(pause.task)
+            and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
+        )
     )
 
 

@@ -50,11 +50,12 @@ class Header:
         function: The name of the function that must run the job. It matters only if several functions have the same
             task name. If empty, any of these functions can run the job.
         carried: Name-value pairs that are stored with the job, such as a trace context.
-        limits: The concurrency limits and rate limits of the job.
+        limits: The concurrency limits and rate limits that the task had when the job was enqueued; see `policies.py`.
         unique: The job's deduplication key, or None.
         step: The job's position in a workflow, or None.
         definition: The version of the task's code in the process that enqueued the job (`Definition.text`). Empty if
             zhero 0.2.0 or earlier stored the job.
+        inherits_priority: Whether the caller chose no priority, so that the job follows the priority of its task.
     """
 
     task: str
@@ -73,6 +74,7 @@ class Header:
     unique: UniqueKey | None = None
     step: StepSpec | None = None
     definition: str = ""
+    inherits_priority: bool = False
 
     @property
     def is_unshared(self) -> bool:
@@ -160,6 +162,7 @@ class TaskSpec:
             function=self.function,
             limits=self.limits,
             definition=program.text if self.definition else "",
+            inherits_priority=True,
         )
 
 
@@ -204,6 +207,7 @@ class Pause:
             wins.
         until_ms: When the pause expires, in ms since the epoch; 0 means never.
         is_lifted: The pause was lifted, and the jobs may start again.
+        limit: In the cluster's status, the name of a limit that `TooMany` has paused. Empty for a user's rule.
     """
 
     task: str
@@ -211,6 +215,7 @@ class Pause:
     at_ms: int = 0
     until_ms: int = 0
     is_lifted: bool = False
+    limit: str = ""
 
 
 SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)

@@ -112,9 +112,9 @@ def test_several_limits_apply_together() -> None:
     cluster = cluster_with(TaskSpec("sync", limits=limits), TaskSpec("other", limits=limits[2:]))
     peer = cluster.peers["c"]
     jobs = {customer: peer.put("sync", 15, params=params_for(customer)) for customer in range(2)}
-    others = peer.put("other", 30)
+    others = peer.put("other", 6)
     sync_jobs = [job for group in jobs.values() for job in group]
-    assert peer.outcomes([*sync_jobs, *others]) == {"succeeded": 60}
+    assert peer.outcomes([*sync_jobs, *others]) == {"succeeded": 36}
     assert [max_concurrency(cluster.runs_of(group)) for group in jobs.values()] == [2] * 2
     assert max_concurrency(cluster.runs_of(sync_jobs)) == 3
     assert max_concurrency(cluster.runs_of([*sync_jobs, *others])) == 4

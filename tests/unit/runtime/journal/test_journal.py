@@ -166,7 +166,8 @@ def shard_state(shard: Shard) -> tuple[object, ...]:
         sorted(shard.keyed),
         sorted((item.job, item.outcome.status.value, item.at_ms, item.ttl_ms) for item in remembered.results),
         sorted(remembered.keyed_ids),
-        shard.limiter_states,
+        shard.limiter_states.until_ms,
+        shard.limiter_states.histories,
         shard.last_index,
         shard.epoch,
     )
@@ -1148,4 +1149,4 @@ def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest
         recorder.wait(1)
     with opened(tmp_path) as recorder:
         assert recorder.journal.contents.segments[0].entries == []
-        assert rebuilt(recorder.journal).limiter_states == {("send_email()", b""): NOW_MS + 9_000}
+        assert rebuilt(recorder.journal).limiter_states.until_ms == {("send_email()", b""): NOW_MS + 9_000}

@@ -1,0 +1,192 @@
+"""Strict FIFO order (`in_order`) for the jobs that share a limit, whatever their tasks and their other limits.
+
+Each permit pool of such a limit has a *line*. A job is *next* when it is first in all its lines, and only then does the
+limiter consider it. From its first start until it has finished, a job keeps its turn, so a retry blocks the later jobs.
+
+All lines sort their jobs by the same rank. Two jobs therefore never wait for each other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container, Iterator
+from enum import Enum, auto
+from heapq import heapify, heappop, heappush
+
+from ..schema.constraints import PoolKey
+from ..schema.ids import JobId
+from ..schema.values import WorkKey
+
+_Rank = tuple[int, int, int, JobId]
+"""The position of a job in its lines: negated priority, time at which the job became ready, arrival number, job id."""
+
+
+class _Turn(Enum):
+    BLOCKED = auto()  # an earlier job has not finished
+    NEXT = auto()  # the limiter has the job, and checks its other limits
+    STARTED = auto()  # the job is running or waits for a retry
+
+
+class _Position:
+    """The lines of one job, and the job's progress in them. A job that has started has no rank."""
+
+    __slots__ = ("keys", "rank", "turn", "work")
+
+    def __init__(self, work: WorkKey, keys: tuple[PoolKey, ...], turn: _Turn, rank: _Rank | None = None) -> None:
+        self.work = work
+        self.keys = keys
+        self.turn = turn
+        self.rank = rank
+
+
+class _Line:
+    """The unfinished jobs of one permit pool. `ranks` is a heap, and may include the ranks of jobs that have left."""
+
+    __slots__ = ("job_count", "ranks", "started_count")
+
+    def __init__(self) -> None:
+        self.ranks: list[_Rank] = []
+        self.job_count = self.started_count = 0
+
+
+class FifoOrder:
+    """Decides which jobs with `in_order` limits are next.
+
+    Attributes:
+        changed: The lines that may have a new first job.
+        blocked_counts: The number of jobs that wait for an earlier job, by work key and limit name.
+    """
+
+    def __init__(self, is_ready: Callable[[JobId], bool]) -> None:
+        self._is_ready = is_ready
+        self._lines: dict[PoolKey, _Line] = {}
+        self._positions: dict[JobId, _Position] = {}
+        self._arrival_count = self._latest_at_ms = 0
+        self.changed: dict[PoolKey, None] = {}
+        self.blocked_counts: Counter[tuple[WorkKey, str]] = Counter()
+
+    def __iter__(self) -> Iterator[JobId]:
+        """Iterate over the jobs that wait for an earlier job."""
+        return (job for job, position in self._positions.items() if position.turn is _Turn.BLOCKED)
+
+    def add(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, ready_at_ms: int | None) -> bool:
+        """Add a ready job to the lines `keys`. Return True if the job has started before and still has its turn.
+
+        Args:
+            ready_at_ms: For a job that has already waited elsewhere, the time at which it became ready. With None, the
+                job goes behind all jobs of its priority.
+        """
+        position = self._positions.get(job)
+        if position is not None and position.turn is _Turn.STARTED and position.keys == keys:
+            return True
+        self.remove(job)
+        self._arrival_count += 1
+        rank = -priority, self._latest_at_ms if ready_at_ms is None else ready_at_ms, self._arrival_count, job
+        self._latest_at_ms = max(self._latest_at_ms, rank[1])
+        self._insert(job, _Position(work, keys, _Turn.BLOCKED, rank))
+        return False
+
+    def advance_clock(self, now_ms: int) -> None:
+        """Set the time at which the jobs that are added from now on count as having become ready."""
+        # The timestamps of imported jobs come from another clock, and can be slightly in the future.
+        self._latest_at_ms = max(self._latest_at_ms, now_ms)
+
+    def mark_started(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...]) -> None:
+        """Let `job` block the lines `keys` until it is removed."""
+        self.remove(job)
+        self._insert(job, _Position(work, keys, _Turn.STARTED))
+
+    def _insert(self, job: JobId, position: _Position) -> None:
+        self._positions[job] = position
+        self._count_blocked(position, 1)
+        for key in position.keys:
+            line = self._lines.get(key)
+            if line is None:
+                line = self._lines[key] = _Line()
+            line.job_count += 1
+            if position.rank is None:
+                line.started_count += 1
+            else:
+                heappush(line.ranks, position.rank)
+                self.changed[key] = None
+
+    def remove(self, job: JobId) -> None:
+        """Remove `job` from its lines, if it is in any."""
+        position = self._positions.pop(job, None)
+        if position is None:
+            return
+        self._count_blocked(position, -1)
+        for key in position.keys:
+            line = self._lines[key]
+            line.job_count -= 1
+            line.started_count -= position.turn is _Turn.STARTED
+            self.changed[key] = None
+            if not line.job_count:
+                del self._lines[key]
+            elif len(line.ranks) > 2 * line.job_count:
+                line.ranks = list(filter(self._is_current, line.ranks))
+                heapify(line.ranks)
+
+    def remove_unstarted(self, job: JobId) -> None:
+        """Remove `job` from its lines, unless it has started."""
+        position = self._positions.get(job)
+        if position is not None and position.turn is not _Turn.STARTED:
+            self.remove(job)
+
+    def jobs_of(self, tasks: Container[str]) -> list[JobId]:
+        """Return the jobs of `tasks` that are in a line, in the order of their arrival."""
+        return [job for job, position in self._positions.items() if position.work[0] in tasks]
+
+    def take_next(self) -> list[JobId]:
+        """Return the jobs that have become next since the last call."""
+        jobs: list[JobId] = []
+        while self.changed:
+            changed, self.changed = self.changed, {}
+            for job in map(self._first, changed):
+                if job is not None and self._positions[job].turn is _Turn.BLOCKED and self._is_first_in_all(job):
+                    self._set_turn(self._positions[job], _Turn.NEXT)
+                    jobs.append(job)
+        return jobs
+
+    def confirm_turn(self, job: JobId) -> bool:
+        """Return whether a job that was next may still start.
+
+        If an older or more urgent job has arrived meanwhile, `job` is blocked again, and `take_next` returns it later.
+        """
+        position = self._positions.get(job)
+        if position is None:
+            return False
+        if position.turn is _Turn.NEXT and not self._is_first_in_all(job):
+            self._set_turn(position, _Turn.BLOCKED)
+        return position.turn is not _Turn.BLOCKED
+
+    def _is_first_in_all(self, job: JobId) -> bool:
+        return all(self._first(key) == job for key in self._positions[job].keys)
+
+    def _first(self, key: PoolKey) -> JobId | None:
+        """Return the first waiting job of a line, or None if the line is empty or a started job blocks it."""
+        while (line := self._lines.get(key)) is not None and not line.started_count:
+            rank = line.ranks[0]
+            if not self._is_current(rank):
+                heappop(line.ranks)
+            elif self._is_ready(rank[-1]):
+                return rank[-1]
+            else:
+                self.remove(rank[-1])
+        return None
+
+    def _is_current(self, rank: _Rank) -> bool:
+        position = self._positions.get(rank[-1])
+        return position is not None and position.rank is rank
+
+    def _set_turn(self, position: _Position, turn: _Turn) -> None:
+        self._count_blocked(position, -1)
+        position.turn = turn
+        self._count_blocked(position, 1)
+
+    def _count_blocked(self, position: _Position, count: int) -> None:
+        if position.turn is _Turn.BLOCKED:
+            key = position.work, position.keys[0][0]
+            self.blocked_counts[key] += count
+            if not self.blocked_counts[key]:
+                del self.blocked_counts[key]
