@@ -12,7 +12,7 @@ from dataclasses import fields
 from itertools import chain
 
 from .failed import FAILED_SEEDS
-from .runner import SeedResult, SeedSummary, run_seeds
+from .runner import SeedResult, SeedSummary, format_exemptions, run_seeds
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 from .workload import Feature
@@ -96,6 +96,7 @@ def replay(seed: int, disks: DiskMode, features: tuple[Feature, ...], *, trace: 
     if trace:
         for step in simulation.trace:
             print("\n".join(step.format_lines()))
+    print("\n".join(format_exemptions(simulation.coverage)))
     totals = (
         f"{simulation.now_us / 1_000_000:.3f} s virtual, {len(simulation.trace)} steps, {simulation.jobs_count} jobs"
     )

@@ -2,9 +2,27 @@
 
 `Simulation.coverage` counts how often each situation occurs, under the names that are listed here. A checker can find
 bugs only in situations that occur. A run of many simulations therefore fails if one of these counters stays at zero.
+
+The same counter records how often each exemption was used, so that an exemption that is too wide becomes visible.
 """
 
 from __future__ import annotations
+
+from collections import Counter
+
+EXEMPTION_PREFIX = "exempt: "
+
+
+def count_exemption(coverage: Counter[str], violation: str, cause: str) -> None:
+    """Record that a checker has accepted an apparent `violation`, because of the fault that `cause` describes."""
+    coverage[f"{EXEMPTION_PREFIX}{violation} ({cause})"] += 1
+
+
+def exemptions_in(coverage: Counter[str]) -> list[tuple[str, int]]:
+    """Return each exemption that was used, with the number of uses, sorted by name."""
+    used = [(name, count) for name, count in coverage.items() if name.startswith(EXEMPTION_PREFIX)]
+    return sorted((name.removeprefix(EXEMPTION_PREFIX), count) for name, count in used)
+
 
 COMMON_SITUATIONS = (
     "retry",
@@ -137,8 +155,8 @@ RARE_SITUATIONS = (
     "heartbeat queue overflow",
     "takeover in chunks",
     "degraded",
-    "exempt: P2: a job started again after it finished",
-    "exempt: P2: a job started while it was running",
+    "P2: a job started again after it finished",
+    "P2: a job started while it was running",
 )
 """Situations that must occur at least once in a run of `RARE_COVERAGE_MIN_SEEDS` or more simulations."""
 

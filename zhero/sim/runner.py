@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
-from .coverage import COMMON_SITUATIONS, DISK_SITUATIONS, RARE_SITUATIONS
+from .coverage import COMMON_SITUATIONS, DISK_SITUATIONS, RARE_SITUATIONS, exemptions_in
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 from .workload import Feature
@@ -99,6 +99,14 @@ def run_seeds(
         yield from pool.imap_unordered(partial(run_seed, disks=disks, features=features), seeds)
 
 
+def format_exemptions(coverage: Counter[str]) -> Iterator[str]:
+    """Yield a heading, and one line for each exemption that was used."""
+    used = exemptions_in(coverage)
+    yield "exemptions used:" if used else "exemptions used: none"
+    for name, count in used:
+        yield f"{count:>9}  {name}"
+
+
 @dataclass(slots=True)
 class SeedSummary:
     """The combined results of many seeds."""
@@ -146,10 +154,11 @@ class SeedSummary:
         )
 
     def format_lines(self) -> Iterator[str]:
-        """Yield the coverage table, followed by the totals."""
+        """Yield the coverage table, the exemptions that were used, and the totals."""
         width = max(map(len, COMMON_SITUATIONS))
         for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *DISK_SITUATIONS]:
             yield f"{name:<{width}} {self.coverage[name]:>9}"
+        yield from format_exemptions(self.coverage)
         if self.missing_coverage and self.seeds_count >= COVERAGE_MIN_SEEDS:
             yield (
                 f"! never happened: {', '.join(self.missing_coverage)}. "

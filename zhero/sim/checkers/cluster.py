@@ -24,6 +24,7 @@ from ..scenario import Scenario
 from ..trace import InvariantViolation, TraceStep
 from ..workload import SimTask
 from .broadcasts import BroadcastChecker
+from .copies import JobCopies
 from .disk_history import DiskHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories
@@ -35,7 +36,7 @@ from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
-from .runs import RunChecker
+from .runs import RunChecker, fault_window_us
 
 
 class ClusterChecker:
@@ -52,14 +53,15 @@ class ClusterChecker:
     ) -> None:
         specs = [sim_task.spec for sim_task in sim_tasks]
         self.histories = histories = JobHistories(specs, limit_checker.backups, coverage)
-        self.fault_history = fault_history = FaultHistory(network, disk_history)
+        self.fault_history = fault_history = FaultHistory(network, disk_history, fault_window_us(scenario))
+        self.copies = JobCopies()
         self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
         self.precondition_checker = PreconditionChecker(histories, fault_history, scenario)
         self.occurrence_checker = OccurrenceChecker(
             sim_tasks, limit_checker.backups, histories, fault_history, scenario, coverage
         )
         self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
-        self.loss_checker = LossChecker(histories, fault_history, coverage)
+        self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
         self.limit_checker = LimitChecker(specs, histories, fault_history, scenario, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
@@ -81,6 +83,7 @@ class ClusterChecker:
             InvariantViolation: A checker failed.
         """
         self.fault_history.after_step(node, step)
+        self.copies.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
         self.origin_checker.after_step(node, step)
@@ -157,6 +160,7 @@ class ClusterChecker:
     def on_exit(self, node: SimNode) -> None:
         """Record the exit of a process."""
         self.fault_history.on_exit(node, self._now_us())
+        self.copies.on_exit(node, self.fault_history.processes)
 
     def _count_moves(self, node: SimNode, step: TraceStep) -> None:
         """Count, for the coverage report, the shard handoffs and multi-message takeovers that this node sends."""

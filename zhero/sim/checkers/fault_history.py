@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import combinations
 
 from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.effects import Emit
@@ -61,14 +62,28 @@ class ObservedExit:
     was_alone: bool = False
 
 
-class FaultHistory:
-    """The faults that have occurred in one simulation."""
+def _serves_delayed_queue(node: SimNode) -> bool:
+    """Return whether the node acts as the owner. A node that has only restored the queue from its journal does not."""
+    shards = node.engine.shards
+    return shards.delayed is not None and shards.get_active(shards.delayed.id) is not None
 
-    def __init__(self, network: SimNetwork, disk_history: DiskHistory) -> None:
+
+class FaultHistory:
+    """The faults that have occurred in one simulation.
+
+    Args:
+        failover_us: How long after a fault the cluster may still react to it.
+    """
+
+    def __init__(self, network: SimNetwork, disk_history: DiskHistory, failover_us: int) -> None:
+        self._failover_us = failover_us
         self.disk_history = disk_history
         self.processes: list[SimNode] = []
         self._two_owners_at_us = _LONG_AGO_US
         self._owners_count = 0
+        self._partitioned_owners = ""  # why the current owners are separated; empty if they are not
+        self._last_partitioned_owners = (_LONG_AGO_US, "")  # the end and the cause of the last such period
+        self._acquainted: set[tuple[SimNode, NodeId, int]] = set()  # the keys that `_met_at_us` has ever had
         self._routes = network.routes
         self._deaths: dict[Incarnation, ObservedExit] = {}
         self._declared_dead_at_us: dict[NodeId, int] = {}
@@ -100,8 +115,11 @@ class FaultHistory:
                 before, self._owners_count = self._owners_count, self.owners_count()
                 if max(before, self._owners_count) > 1:
                     self._two_owners_at_us = step.at_us
+                self._record_owners(step.at_us)
             elif isinstance(event, PeerJoined):
-                self._met_at_us[node, event.member.incarnation.node, event.member.incarnation.boot] = step.at_us
+                key = (node, event.member.incarnation.node, event.member.incarnation.boot)
+                self._met_at_us[key] = step.at_us
+                self._acquainted.add(key)
             elif isinstance(event, Degraded):
                 self._degraded[node] = event.jobs
                 self._degraded_at_us[node] = step.at_us
@@ -118,6 +136,7 @@ class FaultHistory:
         if self._owners_count > 1:
             self._two_owners_at_us = at_us
             self._owners_count = self.owners_count()
+            self._record_owners(at_us)
         if node in self.disk_history.clean_blackout_victims:
             victims = [
                 item
@@ -216,6 +235,31 @@ class FaultHistory:
         """Return the number of live nodes that consider themselves the owner of the delayed queue."""
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
+    def _record_owners(self, at_us: int) -> None:
+        """Record whether there are several owners because a partition keeps them apart."""
+        owners = [node for node in self.processes if not node.has_exited and _serves_delayed_queue(node)]
+        if self.owners_count() < 2:
+            if self._partitioned_owners:
+                self._last_partitioned_owners, self._partitioned_owners = (at_us, self._partitioned_owners), ""
+        elif self.was_cut(at_us - self._failover_us):
+            self._partitioned_owners = "a network partition separated two owners"
+        elif any(not self._have_met(first, second) for first, second in combinations(owners, 2)):
+            self._partitioned_owners = "two owners had not found each other yet"
+
+    def _have_met(self, first: SimNode, second: SimNode) -> bool:
+        return all(
+            (node, peer.incarnation.node, peer.incarnation.boot) in self._acquainted
+            for node, peer in ((first, second), (second, first))
+        )
+
+    def was_cut(self, since_us: int) -> bool:
+        """Return whether traffic between two addresses that processes have used was blocked since `since_us`."""
+        used = {node.address for node in self.processes}
+        return any(
+            used.issuperset(route) and self._routes.last_cut_us(*route) >= since_us
+            for route in (*self._routes.cuts, *self._routes.healed_us)
+        )
+
     def knows_primary(self, node: SimNode, job: JobId, since_us: int) -> bool:
         """Return whether every primary of the job has been in the member list of `node` ever since `since_us`.
 
@@ -246,11 +290,11 @@ class FaultHistory:
     # --- exemptions ---------------------------------------------------------------------------------------------------
 
     def find_fault(self, nodes: Iterable[SimNode], since_us: int) -> str:
-        """Describe a fault that affected one of the nodes since `since_us`, or return an empty string."""
+        """Name a kind of fault that affected one of the nodes since `since_us`, or return an empty string."""
         for node in nodes:
             reason = self._find_fault_of_node(node, since_us)
             if reason:
-                return f"{node.address} {reason}"
+                return f"a node {reason}"
         return ""
 
     def _find_fault_of_node(self, node: SimNode, since_us: int) -> str:
@@ -289,20 +333,14 @@ class FaultHistory:
         """Describe a fault that affected any process since `since_us`, or return an empty string."""
         return self.find_fault(self.processes, since_us)
 
-    def explains_two_owners(self, since_us: int) -> bool:
-        """Return whether there is a valid reason why two nodes both act as the owner of the delayed queue.
+    def find_partitioned_owners(self, since_us: int) -> str:
+        """Name the kind of partition that gave the delayed queue two owners since `since_us`, or return "".
 
-        Any fault is a valid reason. Another valid reason is that some live node was missing from the member list of
-        another live node until `since_us` or later.
+        A partition is a blocked network route, or two groups of nodes that started without finding each other. Two
+        owners that can reach each other are no exemption, because one of them must step down before it acts.
         """
-        live_nodes = [process for process in self.processes if not process.has_exited]
-        met_recently = any(
-            self.met_at_us(process, other) >= since_us
-            for process in live_nodes
-            for other in live_nodes
-            if process is not other
-        )
-        return met_recently or bool(self.find_any_fault(_LONG_AGO_US + 1))
+        ended_us, cause = self._last_partitioned_owners
+        return self._partitioned_owners or (cause if ended_us >= since_us else "")
 
     @property
     def has_any_exit(self) -> bool:

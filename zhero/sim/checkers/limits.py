@@ -24,6 +24,7 @@ from ...core.schema.constraints import LimitSpec
 from ...core.schema.entries import Assigned, Unassigned
 from ...core.schema.ids import JobId
 from ...core.schema.values import Run, RunReport, TaskSpec
+from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, TraceStep
@@ -123,11 +124,14 @@ class LimitChecker:
         live_nodes = [node for node in fault_history.processes if not node.has_exited]
         # If so, the next owner of the delayed queue cannot know which nodes to query.
         may_be_lost = fault_history.may_be_lost(1, since_us)
-        if not (
-            fault_history.find_fault(live_nodes, since_us) or may_be_lost or fault_history.two_owners_at_us >= since_us
-        ):
+        exemption = (
+            fault_history.find_fault(live_nodes, since_us)
+            or fault_history.find_partitioned_owners(since_us)
+            or ("the owner and its backups may have died" if may_be_lost else "")
+        )
+        if not exemption:
             raise InvariantViolation(f"P3: {message}", job)
-        self._coverage["exempt: concurrency limit exceeded"] += 1
+        count_exemption(self._coverage, "P3: a concurrency limit or strict order was violated", exemption)
 
     def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
         """Stop counting a job against its concurrency limits, because it has finished running."""
@@ -171,19 +175,23 @@ class LimitChecker:
                 while usage.assigned[0][0] < at_us - limit.per_ms * 1000 / _SLACK:
                     usage.assigned.popleft()
                 self._coverage["limit: rate-limited start"] += 1
-                if len(usage.assigned) > limit.starts + limit.burst - 1 and self._are_starts_known(
-                    usage.assigned[0][0]
-                ):
-                    raise InvariantViolation(
-                        f"P3: {len(usage.assigned)} jobs started within {limit.per_ms} ms, "
-                        f"which exceeds the rate limit {limit.name}",
-                        job,
-                    )
+                if len(usage.assigned) > limit.starts + limit.burst - 1:
+                    self._require_unknown_starts(usage, job)
 
-    def _are_starts_known(self, since_us: int) -> bool:
-        """Return whether the node that enforces rate limits must have recorded every job start since `since_us`."""
-        # Records can be missing if the delayed queue had a second owner, or if a disk lost data. For example, in seed
-        # 92530013 a power cut destroyed the latest writes of the only journal.
-        return self._fault_history.two_owners_at_us < since_us and not self._fault_history.disk_history.lost_since(
-            since_us
-        )
+    def _require_unknown_starts(self, usage: _LimitUsage, job: JobId) -> None:
+        """Fail unless the owner may lack the record of some recent starts under a rate limit."""
+        fault_history, since_us, limit = self._fault_history, usage.assigned[0][0], usage.limit
+        exemption = fault_history.find_partitioned_owners(since_us)
+        if not exemption and fault_history.two_owners_at_us >= since_us:
+            # A stalled owner has not replicated its latest assignments.
+            exemption = fault_history.find_any_fault(since_us)
+        # In seed 92530013, a power cut destroyed the latest writes of the only journal.
+        if not exemption and fault_history.disk_history.lost_since(since_us) and fault_history.may_be_lost(1, since_us):
+            exemption = "a disk lost data"
+        if not exemption:
+            raise InvariantViolation(
+                f"P3: {len(usage.assigned)} jobs started within {limit.per_ms} ms, "
+                f"which exceeds the rate limit {limit.name}",
+                job,
+            )
+        count_exemption(self._coverage, "P3: a rate limit was exceeded", exemption)

@@ -1,8 +1,13 @@
 """Checks that every accepted job finishes once all faults are healed (P1, P6).
 
-An unfinished job is either still stored on a node, where it must finish, or it is lost. Losing a job is acceptable only
-if its primary and all its backups may have died before new replicas were made (see `FaultHistory.may_be_lost`). A job
-whose task no live member can run is allowed to wait forever.
+An unfinished job is either still stored on a node, where it must finish, or it is lost. A loss is exempt only if both
+of these conditions hold:
+
+- Every copy of the job was really destroyed (see `copies.py`).
+- The faults came too quickly for the cluster to make new copies (see `FaultHistory.may_be_lost`). Without this
+  condition, a cluster that fails to replicate a job could lose it in a single fault.
+
+A job whose task no live member can run is allowed to wait forever.
 """
 
 from __future__ import annotations
@@ -13,8 +18,10 @@ from collections.abc import Iterator
 from ...core.jobs.shard import Shard
 from ...core.schema.ids import JobId
 from ...core.schema.values import JobState
+from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation
+from .copies import JobCopies
 from .fault_history import REPAIR_US, FaultHistory
 from .job_history import JobHistories, JobHistory
 
@@ -22,7 +29,10 @@ from .job_history import JobHistories, JobHistory
 class LossChecker:
     """A checker that verifies that no accepted job is lost or stuck (P1, P6)."""
 
-    def __init__(self, histories: JobHistories, fault_history: FaultHistory, coverage: Counter[str]) -> None:
+    def __init__(
+        self, histories: JobHistories, fault_history: FaultHistory, copies: JobCopies, coverage: Counter[str]
+    ) -> None:
+        self._copies = copies
         self._histories = histories
         self._fault_history = fault_history
         self._coverage = coverage
@@ -41,6 +51,14 @@ class LossChecker:
                 return history
         return next(self._leftover_jobs(live_nodes), None)
 
+    def gone_jobs(self, live_nodes: list[SimNode]) -> set[JobId]:
+        """Return the accepted jobs that have finished or were lost, so that no node needs to know them any longer."""
+        return {
+            history.job
+            for history in self._histories.enqueued_jobs()
+            if history.accepted_us and self._find_primary(live_nodes, history.job) is None
+        }
+
     def count_unfinished(self) -> int:
         """Return the number of accepted jobs that have not finished."""
         return sum(1 for _ in self._unfinished())
@@ -56,7 +74,7 @@ class LossChecker:
             if primary is None:
                 self._on_lost(history)
             elif self._is_dead_again(primary, history):
-                self._coverage["exempt: revival lost"] += 1
+                count_exemption(self._coverage, "the retry of a dead letter was lost", "a primary died or was replaced")
             elif self._can_progress(live_nodes, primary, history.job):
                 raise InvariantViolation(f"P1: the job never finished on {primary.address}", history.job)
             else:
@@ -65,7 +83,9 @@ class LossChecker:
             raise InvariantViolation("P6: a job never finished although a live node can run it", job)
 
     def may_be_lost(self, history: JobHistory) -> bool:
-        """Return whether the job may have been lost, because every node or disk that stored it may be gone."""
+        """Return whether faults destroyed every copy of the job before the cluster could make new ones."""
+        if history.job not in self._copies.destroyed:
+            return False
         backups = self._histories.backups(history)
         disk_history = self._fault_history.disk_history
         if not disk_history.all_have_journals:
@@ -79,11 +99,19 @@ class LossChecker:
         if history.recorded_us:
             return  # the job finished, but its primary died before announcing that
         if self._may_forget_revival(history):  # it became a dead letter again and was evicted by a newer one
-            self._coverage["exempt: revival lost"] += 1
+            count_exemption(self._coverage, "the retry of a dead letter was lost", "a primary died or was replaced")
             return
         if not self.may_be_lost(history):
             assert history.acceptor is not None
-            raise InvariantViolation(f"P1: a job accepted by {history.acceptor.address} is lost", history.job)
+            reason = (
+                "the cluster had time to replace its copies"
+                if history.job in self._copies.destroyed
+                else "no fault destroyed its last copy"
+            )
+            raise InvariantViolation(
+                f"P1: a job accepted by {history.acceptor.address} is lost, although {reason}", history.job
+            )
+        count_exemption(self._coverage, "an accepted job was lost", "every copy was destroyed")
         self._coverage["job lost with all its replicas"] += 1
 
     def _unfinished(self) -> Iterator[JobHistory]:

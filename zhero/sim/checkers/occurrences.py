@@ -29,6 +29,7 @@ from ...core.schema.entries import Imported, ScheduleAdvanced
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import Run, TaskSpec
+from ..coverage import count_exemption
 from ..environment.calendar import SKEW_MAX_MS, next_cron_time, period_ms
 from ..processes.node import SimNode
 from ..scenario import Scenario
@@ -167,17 +168,24 @@ class OccurrenceChecker:
             reason = self._find_cron_objection(series, history, node, at_us)
         else:
             reason = self._find_objection(series, history, at_us)
-        touched_us = max(series.touched_us, self._fault_history.two_owners_at_us)
-        if reason and touched_us < series.started_us - _SLACK_US and not self._may_be_forgotten():
-            exemption = self._fault_history.find_any_fault(series.started_us - _FAULT_WINDOW_US)
-            if not exemption:
-                raise InvariantViolation(f"P4: {reason} on {node.address}, without any fault", run.job, history.task)
-            if self._backups and self._fault_history.only_clean_blackouts(series.started_us - _FAULT_WINDOW_US):
-                raise InvariantViolation(
-                    f"P4: {reason} on {node.address}, with all journals intact", run.job, history.task
-                )
-            self._coverage["exempt: irregular occurrence"] += 1
+        if reason and series.touched_us < series.started_us - _SLACK_US:
+            exemption = self._find_exemption(series, f"P4: {reason} on {node.address}", run)
+            count_exemption(self._coverage, "P4: a scheduled run was irregular", exemption)
         series.number, series.history, series.started_us = history.number, history, at_us
+
+    def _find_exemption(self, series: _OccurrenceSeries, message: str, run: Run) -> str:
+        """Name the fault that explains an irregular occurrence, or raise an `InvariantViolation` with `message`."""
+        fault_history, since_us = self._fault_history, series.started_us - _FAULT_WINDOW_US
+        if exemption := fault_history.find_partitioned_owners(series.started_us - _SLACK_US):
+            return exemption
+        if self._may_be_forgotten():
+            return "a schedule without backups may have been lost"
+        exemption = fault_history.find_any_fault(since_us)
+        if not exemption:
+            raise InvariantViolation(f"{message}, without any fault", run.job, run.header.task)
+        if self._backups and fault_history.only_clean_blackouts(since_us):
+            raise InvariantViolation(f"{message}, with all journals intact", run.job, run.header.task)
+        return exemption
 
     def _may_be_forgotten(self) -> bool:
         """Return whether schedules may have been lost, because they have no backups and a node has exited abruptly."""

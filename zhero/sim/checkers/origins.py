@@ -2,8 +2,8 @@
 
 A shard treats a job as finished if the shard has applied the log entry that enqueued the job, but no longer contains
 the job (see `core/jobs/lineage.py`). When another copy of the job is later merged into the shard, the shard drops that
-copy. A mistake here therefore loses the job. The checker reports every such mistake, even if a fault would excuse the
-loss of the job.
+copy. A mistake here therefore loses the job. The checker reports every such mistake, even if the loss of the job would
+be exempt.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from collections import Counter
 from ...core.limits import PROFILES, Limits
 from ...core.schema.events import JobRetried
 from ...core.schema.values import Run
+from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
@@ -73,8 +74,9 @@ class RunChecker:
         if history.enqueues and not history.pending_count and not history.accepted_us:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
         reason = self._find_objection(history, run, node, at_us)
+        violation = reason.partition(",")[0]
         if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
-            self._coverage["job repeated after its id expired"] += 1
+            count_exemption(self._coverage, violation, "its id had expired")
         elif reason:
             if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
                 raise InvariantViolation(f"{reason} on {node.address}, but the job may run at most once", run.job)
@@ -89,7 +91,8 @@ class RunChecker:
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although a journal had recorded the job's completion", run.job
                 )
-            self._coverage[f"exempt: {reason.partition(',')[0]}"] += 1
+            self._coverage[violation] += 1
+            count_exemption(self._coverage, violation, exemption)
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
 
@@ -157,8 +160,12 @@ class RunChecker:
         # A fault that exempts the second start also exempts the second completion. Look back to the earlier run,
         # because its report may have arrived after the second start.
         since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
-        if not may_repeat and not self.find_exemption(history, [last.node, before.node], since_us):
+        if may_repeat:
+            return
+        exemption = self.find_exemption(history, [last.node, before.node], since_us)
+        if not exemption:
             raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
+        count_exemption(self._coverage, "P2: a job finished twice", exemption)
 
     def on_retried(self, node: SimNode, event: JobRetried) -> None:
         """Check that a `JobRetried` event contains the same error that the executor reported for that attempt.
@@ -176,7 +183,7 @@ class RunChecker:
             if history is not None
             else []
         )
-        if runs and runs[0].run.number and self._fault_history.two_owners_at_us >= runs[0].at_us:
+        if runs and runs[0].run.number and self._fault_history.find_partitioned_owners(runs[0].at_us):
             return  # two owners started the same occurrence, and each numbers its attempts independently
         if runs and all(
             run_record.report is None or run_record.report.outcome.failure != event.failure for run_record in runs
@@ -210,13 +217,12 @@ class RunChecker:
             is_late = last.ended_us >= reported_until_us or history.job in last.node.executor.unreported
             cut_short = not last.ended_us or (observed.has_left and is_late)
             if cut_short and (last.node.has_exited or observed.has_left):
-                return f"{last.node.address} exited while it was running the job"
+                return "its worker exited during the run"
         if history.parent in self._histories.jobs:
             involved.update(dict.fromkeys(self._histories.jobs[history.parent].enqueue_nodes))
         since_us = min(since_us, min_us) - self._fault_window_us
-        if self._fault_history.two_owners_at_us >= since_us and self._fault_history.explains_two_owners(since_us):
-            return "the delayed queue had two owners"
-        return self._fault_history.find_fault(involved, since_us)
+        fault_history = self._fault_history
+        return fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
@@ -285,7 +291,7 @@ class RunChecker:
         if history.cancelled_us > last.at_us:
             return "P7: a job started again after its cancellation was confirmed,"
         if (run.epoch, run.attempt) <= last.fence:
-            return f"P2: the fencing token did not increase from {last.fence} to {(run.epoch, run.attempt)},"
+            return f"P2: the fencing token did not increase, from {last.fence} to {(run.epoch, run.attempt)},"
         if at_us - last.ended_us < self._min_duration_us(max(1, last.report.delay_ms if last.report else 0)):
             return "P3: a job was retried too early,"
         return ""

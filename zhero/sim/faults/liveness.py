@@ -6,19 +6,23 @@ The phase first ends all faults, and then checks these conditions in order:
 2. Every member replies to a cluster-wide query.
 3. All accepted jobs finish.
 4. Every periodic task keeps running.
+5. All engines are idle and hold no leftovers.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
 from ...core.limits import SOLO_AFTER_MS, Profile
+from ...core.schema.ids import JobId
 from ...core.schema.requests import ClusterStatus, GetStatus, Leave
 from ..checkers.cluster import ClusterChecker
 from ..checkers.disk_history import DiskHistory
+from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import MembershipChecker, find_disagreement
 from ..processes.address import SimAddress
 from ..processes.node import SimNode
@@ -50,6 +54,9 @@ WATCHED_MAX_COUNT = 5
 
 The check is too slow for larger clusters.
 """
+LEFTOVERS_MAX_US = 90_000_000
+"""How long an engine may keep something that it no longer needs, after all jobs have finished."""
+_LEFTOVERS_POLL_US = 700_000
 IDLE_US = 10_000_000
 """How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
@@ -115,8 +122,17 @@ class LivenessPhase:
             self._shut_down_one_node()
         if simulation.cluster_checker is None:
             self._check_single_node_finishes()
+            self._check_no_leftovers(
+                {
+                    job
+                    for node in simulation.live_nodes
+                    for job in node.job_model.state.jobs
+                    if node.engine.shards.find_job(job) is None
+                }
+            )
         elif self._has_majority(simulation.cluster_checker, within_us=self.heal_bound_us()):
             self._check_cluster_finishes(simulation.cluster_checker)
+            self._check_no_leftovers(simulation.cluster_checker.loss_checker.gone_jobs(simulation.live_nodes))
 
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
         """Return whether the cluster has the majority that it needs to start jobs, waiting `within_us` if necessary.
@@ -219,6 +235,22 @@ class LivenessPhase:
         if watched and not any(map(_has_backlog, simulation.live_nodes)):
             simulation.run_until(since_us + wait_us)
             cluster_checker.occurrence_checker.check_all_continue(simulation.live_nodes, since_us)
+
+    def _check_no_leftovers(self, finished: set[JobId]) -> None:
+        """Check that every engine becomes idle, and drops the `finished` jobs and the shards that it does not need."""
+        simulation = self._simulation
+        deadline_us = simulation.now_us + LEFTOVERS_MAX_US
+
+        def find() -> set[str]:
+            return find_leftovers([node for node in simulation.live_nodes if not node.observed.is_leaving], finished)
+
+        lasting = find()
+        while lasting and simulation.now_us < deadline_us:
+            simulation.run_until(simulation.now_us + _LEFTOVERS_POLL_US)
+            lasting &= find()
+        if lasting:
+            first = min(lasting)
+            raise InvariantViolation(f"P6: all jobs have finished, but {first}", *re.findall("[0-9a-f]{32}", first))
 
     def _check_windows_open(self) -> None:
         """Check that, in an idle cluster, each member that has worker slots offers to run the jobs of all its peers."""

@@ -1,0 +1,77 @@
+"""Tracks which jobs have lost their last copy, so that the loss of any other job is a violation (guarantee P1).
+
+A *copy* of a job is in a shard of a live process, in a complete replica on a live process, or in a journal that a
+process reads later. An incomplete snapshot and a frame in flight are not copies, because no node can take them over.
+
+A fault can destroy copies only by ending a process. A journal matters only when a process reads it, so a disk that was
+damaged, lost its latest writes or was never used again needs no special case: the job is simply not found again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...core.schema.entries import DeadLetterRemoved, Done, Imported, Moved, Put
+from ...core.schema.ids import JobId
+from ...core.schema.journal import JournalContents, StoredSegment
+from ...core.schema.records import Chunk
+from ..processes.node import SimNode
+from ..trace import TraceStep
+
+
+class JobCopies:
+    """The record of the jobs whose copies were all destroyed.
+
+    Attributes:
+        destroyed: The jobs whose last copy in memory ended with a process, and that no process has found since.
+    """
+
+    def __init__(self) -> None:
+        self.destroyed: set[JobId] = set()
+
+    def on_exit(self, node: SimNode, processes: Iterable[SimNode]) -> None:
+        """Record the jobs of which the exiting process had the last copy in memory."""
+        last_copies = jobs_in_memory(node)
+        for other in processes:
+            if last_copies and not other.has_exited:
+                last_copies -= jobs_in_memory(other)
+        self.destroyed |= last_copies
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Record the jobs that a process has found again: in its journal, in a message or on a worker."""
+        if not self.destroyed:
+            return
+        if isinstance(step.argument, JournalContents):
+            self.destroyed -= jobs_in_memory(node)
+            # Read the journal here too, so that a job that the engine fails to restore does not count as destroyed.
+            for segment in step.argument.segments:
+                if not segment.is_damaged:
+                    self.destroyed -= _jobs_in_segment(segment)
+        for _, entry in step.entries:
+            if isinstance(entry, Imported):
+                self.destroyed.difference_update(_jobs_in_chunk(entry.chunk))
+
+
+def jobs_in_memory(node: SimNode) -> set[JobId]:
+    """Return the unfinished jobs and dead letters in a process's shards and complete replicas."""
+    shards = [log.shard for log in node.engine.shards]
+    shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
+    return {job for shard in shards for job in (*shard.live(), *shard.dead)}
+
+
+def _jobs_in_chunk(chunk: Chunk) -> list[JobId]:
+    return [*chunk.jobs, *[record.job for record in chunk.dead]]
+
+
+def _jobs_in_segment(segment: StoredSegment) -> set[JobId]:
+    jobs = set(_jobs_in_chunk(segment.contents))
+    for entry in segment.entries:
+        if isinstance(entry, Put):
+            jobs.update(job for job, _ in entry.jobs)
+        elif isinstance(entry, Imported):
+            jobs.update(_jobs_in_chunk(entry.chunk))
+        elif isinstance(entry, Done | Moved):
+            jobs.difference_update(entry.jobs)
+        elif isinstance(entry, DeadLetterRemoved):
+            jobs.discard(entry.job)
+    return jobs
