@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from zhero.sim.environment.routes import NetworkQuality
+from zhero.sim.features import Feature
 from zhero.sim.scenario import Scenario
-from zhero.sim.workload import Feature
 
 SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""

@@ -27,8 +27,8 @@ from zhero.core.schema.requests import (
 )
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import ENQUEUED_TASKS, PERIODIC_TASKS
 from zhero.sim.trace import InvariantViolation
-from zhero.sim.workload import ENQUEUED_TASKS, PERIODIC_TASKS
 
 TASK_NAMES = [kind.spec.name for kind in ENQUEUED_TASKS]
 PERIODIC_NAMES = [kind.spec.name for kind in PERIODIC_TASKS]

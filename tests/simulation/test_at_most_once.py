@@ -11,8 +11,8 @@ from zhero.core.schema.entries import DoubtCleared
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import PERIODIC_TASKS, SimTask
 from zhero.sim.trace import InvariantViolation
-from zhero.sim.workload import PERIODIC_TASKS, SimTask
 
 TASKS = (
     SimTask(TaskSpec("once", once=True), run_ms=(0, 500)),

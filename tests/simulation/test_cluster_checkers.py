@@ -33,8 +33,8 @@ from zhero.sim.processes.executor import SimExecutor
 from zhero.sim.processes.node import SimNode
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import SimTask
 from zhero.sim.trace import InvariantViolation
-from zhero.sim.workload import SimTask
 
 SEEDS_MAX = 20
 """The number of seeds within which each bug must be detected."""

@@ -23,7 +23,8 @@ from zhero.core.schema.requests import (
 )
 from zhero.core.schema.values import Disposition, Run, TaskSpec
 from zhero.sim.simulation import Simulation
-from zhero.sim.workload import SimOptions, SimTask
+from zhero.sim.tasks import SimTask
+from zhero.sim.workload import SimOptions
 
 PARAMS = b"\x80"
 

@@ -10,12 +10,13 @@ import time
 from collections.abc import Iterable
 from dataclasses import fields
 from itertools import chain
+from typing import NamedTuple
 
 from .failed import FAILED_SEEDS
+from .features import ALL_FEATURES, Feature
 from .runner import SeedResult, SeedSummary, format_exemptions, run_seeds
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
-from .workload import Feature
 
 BATCH_SEEDS = 60
 PROGRESS_INTERVAL_S = 60.0
@@ -28,6 +29,14 @@ EPILOG = """examples:
   python -m zhero.sim --failed                run every seed that has failed in the past
   python -m zhero.sim --soak --minutes 30     run new seeds for half an hour, one line per batch
 """
+
+
+class Choices(NamedTuple):
+    """The options that replace or restrict the random choices of each seed. `Simulation` describes them."""
+
+    disks: DiskMode
+    features: tuple[Feature, ...] | None
+    required_features: tuple[Feature, ...]
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -57,37 +66,53 @@ def main(arguments: list[str] | None = None) -> int:
         default="some",
         help="simulate disks in some, all or none of the simulations (default: some)",
     )
-    helps: dict[Feature, str] = {
-        "cron": "add tasks with cron schedules",
-        "limits": "add tasks with concurrency limits and rate limits",
-        "flows": "make the simulated callers enqueue workflows too",
-    }
-    for feature, text in helps.items():
-        parser.add_argument(f"--{feature}", action="append_const", dest="more", const=feature, help=text)
+    parser.add_argument(
+        "--features",
+        type=parse_features,
+        metavar="LIST",
+        help=f"use exactly these features, or 'none' (default: each seed draws its own): {','.join(ALL_FEATURES)}",
+    )
+    for feature in ("cron", "limits", "flows"):
+        text = f"use the feature '{feature}' in every simulation"
+        parser.add_argument(f"--{feature}", action="append_const", dest="required", const=feature, help=text)
     options = parser.parse_args(arguments)
-    features: tuple[Feature, ...] = tuple(options.more or ())
+    choices = Choices(options.disks, options.features, tuple(options.required or ()))
     if options.jobs < 1 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds and --jobs must be at least 1")
     try:
         if options.seed is not None:
-            return replay(options.seed, options.disks, features, trace=options.trace)
+            return replay(options.seed, choices, trace=options.trace)
         if options.failed:
             return run_failed(options.jobs)
         if options.soak:
             first = random.randrange(_SEED_MAX) if options.first is None else options.first
-            return soak(options.minutes, first, options.jobs, options.disks, features)
-        return run(options.seeds or 0, options.first or 0, options.jobs, options.disks, features)
+            return soak(options.minutes, first, options.jobs, choices)
+        return run(options.seeds or 0, options.first or 0, options.jobs, choices)
     except KeyboardInterrupt:
         return 130
 
 
-def replay(seed: int, disks: DiskMode, features: tuple[Feature, ...], *, trace: bool) -> int:
+def parse_features(text: str) -> tuple[Feature, ...]:
+    """Parse a comma-separated list of features, or "none"."""
+    names = [] if text == "none" else text.split(",")
+    for name in names:
+        if name not in ALL_FEATURES:
+            raise argparse.ArgumentTypeError(
+                f"unknown feature {name!r}; use 'none' or some of {','.join(ALL_FEATURES)}"
+            )
+    return tuple(feature for feature in ALL_FEATURES if feature in names)
+
+
+def replay(seed: int, choices: Choices, *, trace: bool) -> int:
     """Run one seed and print its settings and result. The output is identical on every run."""
-    simulation = Simulation(seed, disks=disks, features=features)
+    simulation = Simulation(
+        seed, disks=choices.disks, features=choices.features, required_features=choices.required_features
+    )
     for settings in (simulation.options, simulation.scenario):
         for field in fields(settings):
             print(f"{field.name}: {getattr(settings, field.name)}")
     print(f"disks: {simulation.disks}")
+    print(f"features: {','.join(simulation.features) or 'none'}")
     violation = None
     try:
         simulation.run()
@@ -108,9 +133,9 @@ def replay(seed: int, disks: DiskMode, features: tuple[Feature, ...], *, trace: 
     return 1
 
 
-def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple[Feature, ...]) -> int:
+def run(count: int, first: int, processes: int, choices: Choices) -> int:
     """Run `count` consecutive seeds, print the failures and a summary, and return the exit code."""
-    summary = summarize(run_seeds(range(first, first + count), processes, disks, features))
+    summary = summarize(run_seeds(range(first, first + count), processes, *choices))
     print("\n".join(summary.format_lines()))
     return 0 if summary.passed else 1
 
@@ -118,7 +143,7 @@ def run(count: int, first: int, processes: int, disks: DiskMode, features: tuple
 def run_failed(processes: int) -> int:
     """Run the simulations of all seeds in `FAILED_SEEDS`. Return 1 if any of them fails, and 0 otherwise."""
     summary = summarize(
-        chain.from_iterable(run_seeds(seeds, processes, disks) for disks, seeds in FAILED_SEEDS.items())
+        chain.from_iterable(run_seeds(seeds, processes, disks, features=()) for disks, seeds in FAILED_SEEDS.items())
     )
     print(f"previously failed: {summary.format_line()}")
     # Unlike `run`, do not require that the simulations cover all situations that the module `coverage` lists.
@@ -138,12 +163,12 @@ def summarize(results: Iterable[SeedResult]) -> SeedSummary:
     return summary
 
 
-def soak(minutes: float, first: int, processes: int, disks: DiskMode, features: tuple[Feature, ...]) -> int:
+def soak(minutes: float, first: int, processes: int, choices: Choices) -> int:
     """Run batches of new seeds until a batch fails or the time is up. Return the exit code."""
     ends_at_s = time.monotonic() + minutes * 60
     while True:
         summary = SeedSummary()
-        for result in run_seeds(range(first, first + BATCH_SEEDS), processes, disks, features):
+        for result in run_seeds(range(first, first + BATCH_SEEDS), processes, *choices):
             summary.add(result)
             if result.violation:
                 print(result.format_failure(), flush=True)

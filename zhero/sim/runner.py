@@ -12,14 +12,14 @@ import multiprocessing
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from .coverage import COMMON_SITUATIONS, DISK_SITUATIONS, RARE_SITUATIONS, exemptions_in
+from .features import Feature
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
-from .workload import Feature
 
 COVERAGE_MIN_SEEDS = 60
 """The number of simulations from which a run fails unless each of the `COMMON_SITUATIONS` has occurred.
@@ -35,6 +35,7 @@ class SeedResult:
     """The result of running one seed.
 
     Attributes:
+        features: The features that the simulation used.
         coverage: How often each situation occurred.
         violation: The violated invariant with its trace, or an empty string if the seed passed.
     """
@@ -54,26 +55,33 @@ class SeedResult:
         if not self.violation:
             return ""
         disks = "" if self.disks == "some" else f" --disks {self.disks}"
-        features = "".join([f" --{feature}" for feature in self.features])
+        features = f" --features {','.join(self.features) or 'none'}"
         replay = f"python -m zhero.sim --seed {self.seed} --trace{disks}{features}"
         return f"seed {self.seed} violated an invariant; replay with: {replay}\n{self.violation}\n"
 
 
-def run_seed(seed: int, disks: DiskMode = "some", features: tuple[Feature, ...] = ()) -> SeedResult:
-    """Run one simulation to its end and return the result."""
+def run_seed(
+    seed: int,
+    disks: DiskMode = "some",
+    features: Sequence[Feature] | None = None,
+    required_features: Sequence[Feature] = (),
+) -> SeedResult:
+    """Run one simulation to its end and return the result. `Simulation` describes the arguments."""
     # A simulation keeps almost every object until it ends, so garbage collection would only cost time.
     gc.disable()
     try:
-        return _run_seed(seed, disks, features=features)
+        return _run_seed(seed, disks, features, required_features)
     finally:
         gc.enable()
         gc.collect()
 
 
-def _run_seed(seed: int, disks: DiskMode, features: tuple[Feature, ...]) -> SeedResult:
+def _run_seed(
+    seed: int, disks: DiskMode, features: Sequence[Feature] | None, required_features: Sequence[Feature]
+) -> SeedResult:
     started_s = time.process_time()
-    simulation = Simulation(seed, disks=disks, features=features)
-    result = SeedResult(seed, disks, features)
+    simulation = Simulation(seed, disks=disks, features=features, required_features=required_features)
+    result = SeedResult(seed, disks, simulation.features)
     try:
         simulation.run()
     except InvariantViolation as violation:
@@ -89,14 +97,19 @@ def _run_seed(seed: int, disks: DiskMode, features: tuple[Feature, ...]) -> Seed
 
 
 def run_seeds(
-    seeds: Iterable[int], processes: int, disks: DiskMode = "some", features: tuple[Feature, ...] = ()
+    seeds: Iterable[int],
+    processes: int,
+    disks: DiskMode = "some",
+    features: Sequence[Feature] | None = None,
+    required_features: Sequence[Feature] = (),
 ) -> Iterator[SeedResult]:
     """Run several seeds in parallel and yield their results in the order in which they finish."""
+    run = partial(run_seed, disks=disks, features=features, required_features=required_features)
     if processes == 1:
-        yield from map(partial(run_seed, disks=disks, features=features), seeds)
+        yield from map(run, seeds)
         return
     with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        yield from pool.imap_unordered(partial(run_seed, disks=disks, features=features), seeds)
+        yield from pool.imap_unordered(run, seeds)
 
 
 def format_exemptions(coverage: Counter[str]) -> Iterator[str]:

@@ -32,15 +32,19 @@ from .environment.clock import SimClock
 from .environment.disk import SimDisk
 from .environment.network import SimNetwork
 from .environment.routes import SimRoutes
+from .faults.absences import ABSENCES_MS, AbsencePhase, long_delay_ms
+from .faults.deploys import DEPLOY_EVERY_MS, Deployer
 from .faults.injector import FaultInjector
 from .faults.liveness import LivenessPhase
 from .faults.outages import OutageInjector
+from .features import ALL_FEATURES, Feature, draw_features
 from .processes.address import SimAddress
 from .processes.callers import SimClient, SimLocalCaller
 from .processes.node import SimNode, SimObserver
 from .scenario import LARGE_CLUSTER_COUNT, DiskScenario, Scenario
+from .tasks import ENQUEUED_TASKS, SimTask
 from .trace import InvariantViolation, TraceStep
-from .workload import ENQUEUED_TASKS, FEATURE_TASKS, Feature, SimOptions, SimTask, Workload
+from .workload import SimOptions, Workload
 
 CLUSTER = "sim"
 DISK_PROBABILITY = 1 / 3
@@ -75,7 +79,9 @@ class Simulation:
         sim_tasks: The tasks. Drawn from the seed if omitted.
         disks: The disk scenario. Alternatively "some", "all" or "none", which selects how many seeds get a random disk
             scenario. If `scenario` is given, each of these strings means "none".
-        features: The optional features to test, such as "cron". Ignored for a single node without a disk.
+        features: The features to use, such as "cron". If omitted, they are drawn from the seed, unless `scenario` is
+            given or `generates_load` is false. An idle cluster uses none.
+        required_features: Features to use in addition.
     """
 
     def __init__(
@@ -87,7 +93,8 @@ class Simulation:
         scenario: Scenario | None = None,
         sim_tasks: Sequence[SimTask] | None = None,
         disks: DiskScenario | DiskMode = "some",
-        features: Sequence[Feature] = (),
+        features: Sequence[Feature] | None = None,
+        required_features: Sequence[Feature] = (),
     ) -> None:
         self.seed = seed
         self.now_us = 0
@@ -95,7 +102,8 @@ class Simulation:
         self.trace: list[TraceStep] = []
         self.rng = rng = Random(seed)
         self.disk_rng = Random(f"disks of {seed}")
-        if not isinstance(disks, DiskScenario) and (scenario is not None or not generates_load):
+        is_random = scenario is None and generates_load
+        if not isinstance(disks, DiskScenario) and not is_random:
             disks = "none"
         options = options or SimOptions.draw(rng, seed)
         scenario = scenario or (Scenario.draw(rng, seed) if generates_load else Scenario())
@@ -104,6 +112,12 @@ class Simulation:
         if self.disks is not None and self.disks.wait_ms:
             limits = replace(options.limits, journal_wait_ms=self.disks.wait_ms)
             self.options = options = replace(options, limits=limits)
+        if features is None and is_random:
+            has_disks, is_majority = self.disks is not None, options.limits.majority
+            features = draw_features(seed, scenario, has_disks=has_disks, is_majority=is_majority)
+        wanted = () if scenario.idle else (*(features or ()), *required_features)
+        self.features: tuple[Feature, ...] = tuple(feature for feature in ALL_FEATURES if feature in wanted)
+        self._absence_ms = self.disk_rng.choice(ABSENCES_MS) if "absences" in self.features else 0
         self.profile = PROFILES[scenario.profile]
         self.start_ms = 1_700_000_000_000 + rng.randrange(1_000_000_000)
         self._events: list[tuple[int, int, Callable[[], None]]] = []
@@ -113,20 +127,14 @@ class Simulation:
         is_single_node = self.uses_model
         if scenario.idle and not is_single_node:
             sim_tasks = sim_tasks or ENQUEUED_TASKS  # no periodic tasks, because an idle cluster must stay idle
-        feature_tasks = (
-            []
-            if is_single_node or scenario.idle
-            else [sim_task for feature in features for sim_task in FEATURE_TASKS[feature]]
-        )
-        # With any optional feature, callers also pause tasks, and a pause ends by the wall clock.
-        self._has_wall_clocks = bool(feature_tasks)
         self.workload = Workload(
             rng,
             options.limits,
             sim_tasks,
             periodic_share=0.85 if is_single_node else 0.4,
             is_single_node=is_single_node,
-            feature_tasks=feature_tasks,
+            features=self.features,
+            long_delay_ms=long_delay_ms(self._absence_ms),
         )
         self.membership_checker = MembershipChecker(scenario, self.network, self.coverage)
         self.cluster_checker: ClusterChecker | None = None
@@ -139,6 +147,7 @@ class Simulation:
         self.addresses = self._draw_addresses()
         self.faults = FaultInjector(self)
         self.outages = OutageInjector(self)
+        self.deployer = Deployer(self)
         self.generates_load = generates_load
         self._has_callers = generates_load and not scenario.idle
         self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)
@@ -147,7 +156,7 @@ class Simulation:
 
     def wall_clock_ms(self, address: str) -> int | None:
         """Return the wall clock time of the node at `address`, or None if wall clocks are not simulated."""
-        return self.start_ms + self.now_us // 1000 + skew_ms(address) if self._has_wall_clocks else None
+        return self.start_ms + self.now_us // 1000 + skew_ms(address) if self.features else None
 
     def _draw_disks(self, disks: DiskScenario | DiskMode) -> DiskScenario | None:
         rng, scenario = self.disk_rng, self.scenario
@@ -164,8 +173,8 @@ class Simulation:
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation checks its node against the reference model. This requires one node and no disk."""
-        return self.scenario.nodes == 1 and self.disks is None
+        """Whether the reference model checks the node. This requires one node, no disk and no additional feature."""
+        return self.scenario.nodes == 1 and self.disks is None and not self.features
 
     def _draw_addresses(self) -> list[SimAddress]:
         """Randomly generate the addresses at which nodes run, each with its clock, tasks, disk and seed endpoints."""
@@ -321,6 +330,11 @@ class Simulation:
         if stop_when is None or not stop_when():
             self.now_us = max(self.now_us, at_us)
 
+    def skip_time(self, duration_us: int) -> None:
+        """Advance all clocks, and postpone all events by the same time. No process may be running."""
+        self.now_us += duration_us
+        self._events = [(at_us + duration_us, number, action) for at_us, number, action in self._events]
+
     def end_load_within(self, within_ms: int) -> None:
         """End the phase in which requests are sent and faults are injected, after at most `within_ms`."""
         self._load_ends_us = min(self._load_ends_us, self.now_us + within_ms * 1000)
@@ -386,6 +400,7 @@ class Simulation:
                 client.start()
             self._repeat_during_load(self.options.reload_every_ms, self._reload_tasks)
             self._repeat_during_load(5_000, self._resize_executor)
+            self._repeat_during_load(DEPLOY_EVERY_MS if "deploys" in self.features else 0, self.deployer.deploy)
         if self.generates_load:
             self.faults.start()
             self.outages.start()
@@ -395,7 +410,10 @@ class Simulation:
         while self._has_callers and self.jobs_count < JOBS_MIN_COUNT and self.now_us < LOAD_MAX_US:
             self._load_ends_us += 1_000_000
             self.run_until(self._load_ends_us)
-        if self._has_callers and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
+        if self._absence_ms and self.cluster_checker is not None:
+            self._stop_callers()
+            AbsencePhase(self, self.cluster_checker, self._absence_ms).run()
+        elif self._has_callers and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
             self._run_final_blackout()
         self._stop_load()
         self.check_liveness()
@@ -411,7 +429,19 @@ class Simulation:
         self.outages.stop()
         self.outages.heal()
         self.faults.heal()
-        self._load_ends_us = self.now_us + HEALTHY_PERIOD_US + RESTART_PERIOD_US
+        self._start_local_callers(HEALTHY_PERIOD_US + RESTART_PERIOD_US)
+        self.run_until(self.now_us + HEALTHY_PERIOD_US)
+        self.outages.inject_final_blackout()
+        self.run_until(self.now_us + RESTART_PERIOD_US)
+
+    def run_load(self, duration_us: int) -> None:
+        """Let the code in the nodes' processes make calls for `duration_us`."""
+        self._start_local_callers(duration_us)
+        self.run_until(self._load_ends_us)
+        self._stop_callers()
+
+    def _start_local_callers(self, duration_us: int) -> None:
+        self._load_ends_us = self.now_us + duration_us
         for address in self.addresses:
             if (
                 address.live_node is not None
@@ -419,19 +449,19 @@ class Simulation:
                 and not address.local_caller.is_active
             ):
                 address.local_caller.start()
-        self.run_until(self.now_us + HEALTHY_PERIOD_US)
-        self.outages.inject_final_blackout()
-        self.run_until(self.now_us + RESTART_PERIOD_US)
 
     def _stop_load(self) -> None:
         self.faults.stop()
         self.outages.stop()
+        self._stop_callers()
+        self.run_until(self.now_us + STALL_MAX_US, self._no_node_is_stalled)
+
+    def _stop_callers(self) -> None:
         for address in self.addresses:
             if address.local_caller is not None:
                 address.local_caller.is_active = False
         for client in self.clients:
             client.stop()
-        self.run_until(self.now_us + STALL_MAX_US, self._no_node_is_stalled)
 
     def _no_node_is_stalled(self) -> bool:
         return not any(node.loop.is_stalled or node.observed.is_leaving for node in self.live_nodes)

@@ -1,7 +1,6 @@
-"""The simulated tasks, and the random calls that enqueue, cancel, await and inspect their jobs.
+"""The random calls that enqueue, cancel, await and inspect jobs.
 
-No task code runs in a simulation. A `SimTask` pairs a task definition with a description of how its jobs behave. A
-`Workload` generates random calls and remembers the replies, so that later calls refer to jobs that exist.
+A `Workload` generates random calls and remembers the replies, so that later calls refer to jobs that exist.
 
 Each simulation makes some kinds of calls rare and others frequent (swarm testing). An even mix would hide the bugs that
 appear only when one kind of call dominates.
@@ -13,11 +12,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any, Literal, cast
 
 from ..codec.values import encode
 from ..core.limits import DURATION_MAX_MS, Limits
-from ..core.schema.constraints import LimitSpec
 from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import (
@@ -40,145 +37,10 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
-from ..core.schema.values import Disposition, Failure, JobState, Outcome, Run, RunReport, Status, TaskSpec
+from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
-
-RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "discard"]
-
-_FAILURE_STATUS: dict[RunEnd, Status] = {"raise": Status.FAILED, "time_out": Status.TIMED_OUT, "crash": Status.CRASHED}
-
-
-@dataclass(frozen=True, slots=True)
-class SimTask:
-    """A task definition and the behavior of its simulated runs.
-
-    Attributes:
-        spec: The task definition.
-        run_ms: The minimum and maximum duration of a run.
-        ends: The ways in which a run can end, each with its relative weight.
-        retries: The maximum number of times that a failed job is retried.
-        backoff_ms: The minimum and maximum delay before a retry.
-        stoppable: Whether the executor can interrupt a run.
-    """
-
-    spec: TaskSpec
-    run_ms: tuple[int, int] = (0, 20)
-    ends: tuple[tuple[RunEnd, int], ...] = (("done", 1),)
-    retries: int = 0
-    backoff_ms: tuple[int, int] = (1, 500)
-    stoppable: bool = True
-
-    def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
-        """Randomly choose the duration and the outcome of one attempt of a job.
-
-        Returns:
-            The duration in milliseconds, and the report that the executor sends when the attempt ends.
-        """
-        duration_ms = rng.randint(*self.run_ms)
-        (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
-        if end == "done":
-            result = encode({"by": run.attempt, "of": rng.getrandbits(16)}, "result")
-            return duration_ms, RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
-        if end == "snooze":
-            outcome = Outcome(Status.FAILED, failure=Failure("Snooze", "not yet"))
-            return duration_ms, RunReport(
-                run.job, run.attempt, Disposition.SNOOZE, outcome, rng.randint(*self.backoff_ms)
-            )
-        if end == "discard":
-            outcome = Outcome(Status.DISCARDED, failure=Failure("Discard", "never"))
-            return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
-        outcome = Outcome(
-            _FAILURE_STATUS[cast(Any, end)], failure=Failure("ValueError", f"run {run.attempt} went wrong")
-        )
-        if run.tries <= self.retries:
-            return duration_ms, RunReport(
-                run.job, run.attempt, Disposition.RETRY, outcome, rng.randint(*self.backoff_ms)
-            )
-        return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
-
-
-_MIXED_ENDS: tuple[tuple[RunEnd, int], ...] = (("done", 10), ("raise", 4), ("time_out", 1), ("crash", 1), ("snooze", 2))
-
-ENQUEUED_TASKS = (
-    SimTask(TaskSpec("quick"), run_ms=(0, 5)),
-    SimTask(TaskSpec("email", result_ttl_ms=3000), run_ms=(2, 60), ends=_MIXED_ENDS, retries=3),
-    SimTask(TaskSpec("report", announce=False), run_ms=(100, 2000), ends=(("done", 5), ("time_out", 1)), retries=1),
-    SimTask(
-        TaskSpec("flaky"), run_ms=(1, 100), ends=(("done", 2), ("raise", 4), ("crash", 2), ("discard", 1)), retries=1
-    ),
-    SimTask(TaskSpec("urgent", priority=50), run_ms=(0, 20)),
-    SimTask(TaskSpec("lazy", priority=-10), run_ms=(0, 20)),
-    SimTask(TaskSpec("forgotten", result_ttl_ms=0), run_ms=(0, 30), ends=(("done", 4), ("raise", 1))),
-    SimTask(TaskSpec("stubborn", result_ttl_ms=3000), run_ms=(50, 2000), ends=_MIXED_ENDS, retries=1, stoppable=False),
-    SimTask(TaskSpec("tell_all", scope="all"), run_ms=(1, 300), ends=_MIXED_ENDS, retries=2),
-    SimTask(TaskSpec("tell_all_once", scope="all", result_ttl_ms=0), run_ms=(1, 100)),
-    SimTask(TaskSpec("rare", result_ttl_ms=60_000), run_ms=(0, 50)),
-    SimTask(TaskSpec("casual", backups=0), run_ms=(0, 50)),
-    SimTask(TaskSpec("once", once=True), run_ms=(0, 500)),
-)
-"""Tasks that run when a caller enqueues them."""
-
-PERIODIC_TASKS = (
-    SimTask(TaskSpec("tick", frequency_ms=1000), run_ms=(0, 400)),
-    SimTask(TaskSpec("clock", frequency_ms=500, fixed_rate=True), run_ms=(0, 1300)),
-    SimTask(TaskSpec("warm", frequency_ms=3000, run_on_start=True), run_ms=(0, 50), ends=_MIXED_ENDS, retries=1),
-    SimTask(TaskSpec("sweep", scope="all", frequency_ms=2000), run_ms=(0, 3000)),
-    SimTask(
-        TaskSpec("pulse", scope="all", frequency_ms=700, fixed_rate=True), run_ms=(0, 800), ends=_MIXED_ENDS, retries=1
-    ),
-    SimTask(
-        TaskSpec("fragile", frequency_ms=800, reenqueue_on_error=False),
-        run_ms=(0, 20),
-        ends=(("done", 4), ("raise", 1)),
-    ),
-    SimTask(
-        TaskSpec("fragile_all", scope="all", frequency_ms=1500, run_on_start=True, reenqueue_on_error=False),
-        ends=(("done", 4), ("crash", 1)),
-    ),
-    SimTask(
-        TaskSpec("poll", frequency_ms=150, priority=5, result_ttl_ms=1000), run_ms=(0, 20), ends=_MIXED_ENDS, retries=2
-    ),
-)
-"""Tasks that run periodically."""
-
-CRON_TASKS = (
-    SimTask(TaskSpec("hourly", cron="2500 UTC"), run_ms=(0, 400)),
-    SimTask(TaskSpec("nightly", cron="3000 UTC", jitter_ms=900), run_ms=(0, 4000), ends=_MIXED_ENDS, retries=1),
-    SimTask(TaskSpec("timely", cron="1000 UTC", max_late_ms=1500), run_ms=(0, 100)),
-    SimTask(TaskSpec("weekly", scope="all", cron="3000 UTC"), run_ms=(0, 1000)),
-)
-"""Tasks with a cron schedule, added by `--cron`."""
-
-WORKFLOW_TASKS = (SimTask(TaskSpec(WORKFLOW_TASK), run_ms=(0, 50), ends=(("snooze", 1),)),)
-"""The built-in task that runs workflows. The simulator's `--flows` option adds this task."""
-
-_SHARED_LIMIT = LimitSpec("shared", running=2)
-LIMITED_TASKS = (
-    SimTask(
-        TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)),
-        run_ms=(0, 150),
-        ends=_MIXED_ENDS,
-        retries=2,
-    ),
-    SimTask(
-        TaskSpec("each", limits=(LimitSpec("each(text)", 1, "text"), _SHARED_LIMIT)),
-        run_ms=(0, 200),
-        ends=_MIXED_ENDS,
-        retries=1,
-    ),
-    SimTask(TaskSpec("mine", priority=5, limits=(_SHARED_LIMIT,)), run_ms=(500, 6_000)),
-    SimTask(TaskSpec("paced", limits=(LimitSpec("paced()", starts=10, per_ms=1_000, burst=2),)), run_ms=(0, 50)),
-    SimTask(TaskSpec("slow", limits=(LimitSpec("slow()", running=2, starts=2, per_ms=3_000),)), run_ms=(0, 500)),
-)
-"""Tasks with concurrency limits or rate limits, added by `--limits`."""
-
-Feature = Literal["cron", "limits", "flows"]
-FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
-    "cron": CRON_TASKS,
-    "limits": LIMITED_TASKS,
-    "flows": WORKFLOW_TASKS,
-}
-"""The extra tasks of each optional feature, keyed by the name of its command-line flag."""
+from .features import FEATURE_TASKS, Feature
+from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, SimTask
 
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
@@ -253,6 +115,8 @@ _FLOODS_MAX_COUNT = 6
 
 One such batch takes as long to simulate as everything else in the simulation.
 """
+_LONG_DELAYS_MAX_COUNT = 8
+"""The maximum number of jobs that wait for hours. More of them would fill the smallest queues."""
 
 
 class Workload:
@@ -263,7 +127,8 @@ class Workload:
         periodic_share: The fraction of `PERIODIC_TASKS` to use if `sim_tasks` is None.
         is_single_node: Whether the simulation has only one node. If true, simulated code reloads may change the period
             of a task.
-        feature_tasks: Additional tasks. If there are any, callers also pause tasks.
+        features: The features whose tasks and calls are added.
+        long_delay_ms: A very long delay that a few jobs get, or 0 for none.
     """
 
     def __init__(
@@ -274,13 +139,16 @@ class Workload:
         periodic_share: float = 0.85,
         *,
         is_single_node: bool = True,
-        feature_tasks: Sequence[SimTask] = (),
+        features: Sequence[Feature] = (),
+        long_delay_ms: int = 0,
     ) -> None:
         self._rng = rng
         self._limits = limits
         self._count = 0
         self._floods_left = _FLOODS_MAX_COUNT
         self._jobs: deque[JobId] = deque(maxlen=60)  # recent jobs that a caller has enqueued or listed
+        self._long_delayed: list[JobId] = []
+        self._long_paused: list[str] = []
         self._dead: deque[JobId] = deque(maxlen=10)
         # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
         self._sent: dict[IdSource, deque[Enqueue]] = {}
@@ -288,7 +156,10 @@ class Workload:
         self.sim_tasks = (
             [*ENQUEUED_TASKS, *_draw_subset(PERIODIC_TASKS, periodic_share, rng)] if sim_tasks is None else [*sim_tasks]
         )
+        feature_tasks = [sim_task for feature in features for sim_task in FEATURE_TASKS.get(feature, ())]
         self.sim_tasks += feature_tasks
+        self._long_delay_ms = long_delay_ms
+        self._long_delays_left = _LONG_DELAYS_MAX_COUNT
         self._enqueued_tasks = [
             sim_task
             for sim_task in self.sim_tasks
@@ -318,8 +189,15 @@ class Workload:
             (lambda ids: GetStatus(), 1),
             (self._draw_invalid_call, 3),
         ]
-        if feature_tasks:
-            generators.append((self._pause, 2))
+        if "pauses" in features:
+            # Long pauses use few tasks, so that several calls concern the same jobs.
+            self._long_paused = [sim_task.spec.name for sim_task in rng.choices(self._enqueued_tasks, k=2)]
+            generators += [(self._pause, 2), (self._pause_long, 5)]
+        self._changing = [task.spec.name for task in feature_tasks if task.spec.unique or task.checkpoints]
+        if self._changing:
+            generators.append((self._enqueue_changing, 3 * len(self._changing) + 3))
+        if long_delay_ms:
+            generators += [(self._enqueue_long_delayed, 8), (self._cancel_long_delayed, 3)]
         self._limited = [sim_task.spec.name for sim_task in feature_tasks if sim_task.spec.limits]
         if self._limited:
             generators.append((self._enqueue_over_limit, 4))
@@ -340,6 +218,8 @@ class Workload:
         """Remember the job ids in a reply, so that later calls can refer to them."""
         if isinstance(answer, Accepted):
             self._jobs.extend(answer.jobs[:3])
+            if isinstance(call, Enqueue) and call.delay_ms == self._long_delay_ms > 0:
+                self._long_delayed += answer.jobs
         elif isinstance(answer, JobList):
             for info in answer.jobs[:5]:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
@@ -451,8 +331,33 @@ class Workload:
         """Return a random call that briefly pauses a task, or resumes it."""
         rng = self._rng
         where = rng.choice((NO_PARAMS, encode({"text": "xxx"}, "params")))
-        # Keep the pause short, because all jobs must finish before the simulation ends.
         return PauseJobs(rng.choice(self.sim_tasks).spec.name, where, rng.randint(1, 5_000), rng.random() < 0.3)
+
+    def _pause_long(self, ids: IdSource) -> Call:
+        """Return a random call that pauses a task until it is resumed or for some seconds, or resumes it."""
+        rng = self._rng
+        where = rng.choice((NO_PARAMS, NO_PARAMS, encode({"text": "xxx"}, "params")))
+        return PauseJobs(rng.choice(self._long_paused), where, rng.choice((0, 0, 4_000)), rng.random() < 0.5)
+
+    def _enqueue_changing(self, ids: IdSource) -> Call:
+        """Return a call that enqueues a job whose arguments a duplicate may replace, or that saves checkpoints."""
+        rng = self._rng
+        return self._build_enqueue([ids.take()], rng.choice((0, self._draw_delay_ms())), rng.choice(self._changing))
+
+    def _enqueue_long_delayed(self, ids: IdSource) -> Call:
+        """Return a call that enqueues a job that waits for hours. If the task is unique, it may replace such a job."""
+        if "index" in self._changing and self._rng.random() < 0.5:
+            call = self._build_enqueue([ids.take()], self._long_delay_ms, "index")
+            # Use keys of their own, because a duplicate with a short delay would make the job due.
+            call.jobs = [(call.jobs[0][0], encode({"n": self._count, "text": self._rng.choice("ab")}, "params"))]
+            return call
+        if not self._long_delays_left:
+            return self._enqueue_delayed(ids)
+        self._long_delays_left -= 1
+        return self._build_enqueue([ids.take()], self._long_delay_ms)
+
+    def _cancel_long_delayed(self, ids: IdSource) -> Call:
+        return CancelJob(self._rng.choice(self._long_delayed)) if self._long_delayed else self._cancel(ids)
 
     def _enqueue_over_limit(self, ids: IdSource) -> Call:
         """Return a call that enqueues more jobs of a task than its concurrency or rate limits allow at once."""

@@ -16,15 +16,18 @@ from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
-from ...core.schema.requests import Accepted, Enqueue
+from ...core.schema.requests import Accepted, Enqueue, PauseJobs, SaveCheckpoint
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode
 from ..scenario import Scenario
+from ..tasks import SimTask
 from ..trace import InvariantViolation, TraceStep
-from ..workload import SimTask
 from .broadcasts import BroadcastChecker
+from .changes import ChangeChecker
+from .checkpoints import CheckpointChecker
 from .copies import JobCopies
+from .definitions import DefinitionHistory
 from .disk_history import DiskHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories
@@ -32,11 +35,14 @@ from .limits import LimitChecker
 from .losses import LossChecker
 from .occurrences import OccurrenceChecker
 from .origins import OriginChecker
+from .pauses import PauseChecker
 from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
+from .staleness import Staleness
+from .unique import UniqueChecker
 
 
 class ClusterChecker:
@@ -52,21 +58,29 @@ class ClusterChecker:
         disk_history: DiskHistory,
     ) -> None:
         specs = [sim_task.spec for sim_task in sim_tasks]
+        failover_us = fault_window_us(scenario)
         self.histories = histories = JobHistories(specs, limit_checker.backups, coverage)
-        self.fault_history = fault_history = FaultHistory(network, disk_history, fault_window_us(scenario))
+        self.fault_history = fault_history = FaultHistory(network, disk_history, failover_us)
+        self.definitions = definitions = DefinitionHistory()
         self.copies = JobCopies()
         self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
         self.precondition_checker = PreconditionChecker(histories, fault_history, scenario)
         self.occurrence_checker = OccurrenceChecker(
-            sim_tasks, limit_checker.backups, histories, fault_history, scenario, coverage
+            sim_tasks, limit_checker.backups, definitions, histories, fault_history, scenario, coverage
         )
         self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
         self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
-        self.limit_checker = LimitChecker(specs, histories, fault_history, scenario, coverage)
+        self.limit_checker = LimitChecker(specs, definitions, histories, fault_history, scenario, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
         self.origin_checker = OriginChecker()
+        staleness = Staleness(fault_history, failover_us)
+        changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
+        self.change_checker = ChangeChecker(changing_tasks, limit_checker.backups, histories, staleness, coverage)
+        self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
+        self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
+        self.pause_checker = PauseChecker(fault_history, staleness, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -84,11 +98,13 @@ class ClusterChecker:
         """
         self.fault_history.after_step(node, step)
         self.copies.after_step(node, step)
+        self.definitions.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
         self.origin_checker.after_step(node, step)
         self.occurrence_checker.check_due_times(node)
         if step.method != "define" and not step.is_about_jobs:
+            self.change_checker.after_step(node, step)  # An ack can commit a change.
             return
         self.precondition_checker.after_step(node, step)
         self.precondition_checker.check_orphans(node, step)
@@ -98,10 +114,16 @@ class ClusterChecker:
             self._check_full_disk(node, step)
         for caller, call in step.calls:
             self.reply_checker.on_call(node, caller, call)
+            if isinstance(call, SaveCheckpoint):
+                self.checkpoint_checker.on_call(call)
+            elif isinstance(call, PauseJobs):
+                self.pause_checker.on_call(node, caller, call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         answered = self.histories.after_step(node, step)
         self.limit_checker.after_step(node, step)
+        self.change_checker.after_step(node, step)
+        self.pause_checker.after_step(node, step)
         for history in self.histories.finished_in_step:
             self.run_checker.on_job_finished(history)
             if history.scope == "all" and not history.parent and not history.number:
@@ -109,7 +131,11 @@ class ClusterChecker:
         for caller, call, since_us, answer in answered:
             self.reply_checker.on_answer(node, caller, call, since_us, answer)
             self.broadcast_checker.on_answer(answer, step.at_us)
-            if isinstance(answer, Accepted):
+            self.checkpoint_checker.on_answer(call, answer, step.at_us)
+            self.unique_checker.on_answer(call, answer)
+            if isinstance(call, PauseJobs):
+                self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
+            elif isinstance(answer, Accepted):
                 self.precondition_checker.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit):
@@ -139,6 +165,8 @@ class ClusterChecker:
         self.run_checker.on_run_start(history, run, node, primaries, at_us)
         assert history is not None
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.checkpoint_checker.on_run_start(history, run, at_us)
+        self.unique_checker.on_run_start(history, run)
         self.histories.record_run_start(history, run, node, primaries, at_us)
         self.occurrence_checker.on_run_start(history, run, node, at_us)
         self.limit_checker.on_run_start(run, node, at_us)

@@ -166,18 +166,26 @@ class FaultHistory:
             has_duplicate_id
             or bool(self._routes.cuts)
             or any(at_us - healed_us < REPAIR_US for healed_us in self._routes.healed_us.values())
-            or any(self._was_stalled(other, at_us - REPAIR_US) for other in [*others, node])
+            or any(self.was_stalled(other, at_us - REPAIR_US) for other in [*others, node])
             or any(self._degraded.values())
             or any(at_us - degraded_at_us < REPAIR_US for degraded_at_us in self._degraded_at_us.values())
         )
 
     def record_blackout(self, at_us: int) -> bool:
         """Record that all processes are about to be killed at once. Return True if no other fault is active."""
+        disk_history = self.disk_history
+        clean = disk_history.all_have_journals and self.is_healthy(at_us)
+        disk_history.blackouts_us.append(at_us)
+        if clean:
+            disk_history.clean_blackout_victims.update(node for node in self.processes if not node.has_exited)
+        return clean
+
+    def is_healthy(self, at_us: int) -> bool:
+        """Return whether the cluster has had the time to repair all faults, and has all its replicas."""
         since_us = at_us - REPAIR_US
         live_nodes = [node for node in self.processes if not node.has_exited]
-        clean = (
-            self.disk_history.all_have_journals
-            and self.two_owners_at_us < since_us
+        return (
+            self.two_owners_at_us < since_us
             and self.owners_count() == 1
             and all(
                 node.engine.has_joined and node.started_at_us < since_us and not node.observed.is_leaving
@@ -189,10 +197,6 @@ class FaultHistory:
             and not any(self._degraded_at_us.get(node, _LONG_AGO_US) >= since_us for node in live_nodes)
             and not any(self._is_unrepaired(death, at_us) for death in self._deaths.values())
         )
-        self.disk_history.blackouts_us.append(at_us)
-        if clean:
-            self.disk_history.clean_blackout_victims.update(live_nodes)
-        return clean
 
     def only_clean_blackouts(self, since_us: int) -> bool:
         """Return whether the only faults since `since_us` were clean blackouts.
@@ -220,7 +224,8 @@ class FaultHistory:
             for status in other.engine.members(other.clock.now_ms())
         )
 
-    def _was_stalled(self, node: SimNode, since_us: int) -> bool:
+    def was_stalled(self, node: SimNode, since_us: int) -> bool:
+        """Return whether the process was suspended, or blocked for so long that it appeared dead, since `since_us`."""
         return node.loop.appears_dead or node.loop.faulty_until_us > max(since_us, node.started_at_us)
 
     @property
@@ -302,7 +307,7 @@ class FaultHistory:
             return "was killed"
         if node.has_lost_disk and (not node.has_exited or node.exited_at_us >= since_us):
             return "has lost its disk"
-        if self._was_stalled(node, since_us):
+        if self.was_stalled(node, since_us):
             return "was stalled"
         if self._declared_dead_at_us.get(
             node.incarnation.node, _LONG_AGO_US
@@ -374,13 +379,18 @@ class FaultHistory:
 
     def may_be_lost(self, backups: int, since_us: int) -> bool:
         """Return whether the faults since `since_us` were severe enough to lose a job that has `backups` backups."""
-        return any(
-            death.at_us >= since_us
+        return bool(self.overlapping_exits(backups, since_us))
+
+    def overlapping_exits(self, backups: int, since_us: int) -> list[ObservedExit]:
+        """Return the exits since `since_us` that `backups` backups were not enough to survive."""
+        return [
+            death
+            for death in self._deaths.values()
+            if death.at_us >= since_us
             and (
                 death.unrepaired_count > backups
                 or not death.established_peers_count
                 or death.had_other_fault
                 or death.was_alone
             )
-            for death in self._deaths.values()
-        )
+        ]

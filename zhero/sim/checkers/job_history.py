@@ -11,8 +11,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from ...codec.matching import unique_key
+from ...core.schema.constraints import UniqueRule
 from ...core.schema.effects import Caller, Emit, Persist
-from ...core.schema.entries import Done, Imported, Revived, ScheduleAdvanced
+from ...core.schema.entries import Assigned, Done, Imported, Revived, ScheduleAdvanced
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, step_id
 from ...core.schema.journal import AppendToSegment
@@ -62,12 +64,28 @@ class ObservedRun:
 
 @dataclass(slots=True)
 class ObservedEnqueue:
-    """One enqueue call for a job, as received by one node."""
+    """One enqueue call for a job, as received by one node.
+
+    Attributes:
+        accepted_us: For a unique job, the time at which the call was answered with `Accepted`. Otherwise 0.
+        stored_as: The job that has received the arguments. For a duplicate, this is the existing job.
+    """
 
     call: Enqueue
     params: bytes
     node: SimNode
     at_us: int
+    accepted_us: int = 0
+    stored_as: JobId = NO_JOB
+
+
+@dataclass(slots=True, eq=False)
+class UniqueGroup:
+    """The jobs that have one deduplication key, and the calls that enqueued them."""
+
+    rule: UniqueRule
+    jobs: dict[JobId, JobHistory] = field(default_factory=dict[JobId, "JobHistory"])
+    enqueues: list[ObservedEnqueue] = field(default_factory=list[ObservedEnqueue])
 
 
 @dataclass(slots=True)
@@ -105,6 +123,8 @@ class JobHistory:
         flow: The workflow of which this job is a step.
         needs: The workflow steps that must succeed before this job may start.
         steps: The steps of this job, if it is a workflow.
+        group: The jobs with the same deduplication key, if the job is unique.
+        assigned_us: The last time that a primary assigned the job to a worker.
     """
 
     job: JobId
@@ -130,6 +150,8 @@ class JobHistory:
     flow: JobId = NO_JOB
     needs: tuple[JobId, ...] = ()
     steps: tuple[JobId, ...] = ()
+    group: UniqueGroup | None = None
+    assigned_us: int = 0
 
     @property
     def has_succeeded(self) -> bool:
@@ -185,7 +207,8 @@ class JobHistories:
     def __init__(self, specs: Iterable[TaskSpec], backups: int, coverage: Counter[str]) -> None:
         self._coverage = coverage
         self._specs = {spec.name: spec for spec in specs}
-        self._backups = backups
+        self.default_backups = backups
+        self.unique_groups: dict[bytes, UniqueGroup] = {}  # by deduplication key
         self.jobs: dict[JobId, JobHistory] = {}
         # Calls without a reply, each with its start time.
         self.pending_calls: dict[PendingCallKey, tuple[Call, int]] = {}
@@ -226,6 +249,10 @@ class JobHistories:
         for _, entry in step.entries:
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
+            elif isinstance(entry, Assigned):
+                for job in entry.jobs:
+                    if job in self.jobs:
+                        self.jobs[job].assigned_us = step.at_us
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 history = self.jobs[entry.job]
                 # After many restarts from journals, two primaries may both have the dead letter, and both revive it.
@@ -269,7 +296,13 @@ class JobHistories:
                 history = self.jobs[job] = JobHistory(job, call.task, scope)
                 if scope == "all":
                     self.broadcasts.setdefault(call.task, []).append(history)
-            history.enqueues.append(ObservedEnqueue(call, params, node, at_us))
+            history.enqueues.append(ObservedEnqueue(call, params, node, at_us, stored_as=job))
+            # A job with a custom id is deduplicated by that id alone. If a call repeats an id, only the first counts.
+            if spec.unique is not None and not call.keyed and params == history.enqueues[0].params:
+                key = unique_key(call.task, params, spec.unique)
+                history.group = group = self.unique_groups.setdefault(key, UniqueGroup(spec.unique))
+                group.jobs[job] = history
+                group.enqueues.append(history.enqueues[-1])
             history.pending_count += 1
             history.steps = tuple([step_id(job, new_step.step.number) for new_step in call.steps])
         for job, new_step in zip(_step_ids(call), call.steps, strict=True):
@@ -283,9 +316,10 @@ class JobHistories:
 
     def _on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
         if isinstance(call, Enqueue):
+            duplicates = self._record_duplicates(call, answer, at_us) if isinstance(answer, Accepted) else ()
             for job in (*[job for job, _ in call.jobs], *_step_ids(call)):
                 history = self.jobs.get(job)
-                if history is None:
+                if history is None or job in duplicates:
                     continue
                 if isinstance(answer, Accepted) or not isinstance(answer, Refused):
                     history.acceptor, history.accepted_us = history.acceptor or node, history.accepted_us or at_us
@@ -301,6 +335,20 @@ class JobHistories:
                 history.revived_us = since_us  # the job may already have run when the reply arrives
         elif isinstance(call, DiscardDeadLetter) and answer == ActionResult(True) and call.job in self.jobs:
             self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
+
+    def _record_duplicates(self, call: Enqueue, answer: Accepted, at_us: int) -> set[JobId]:
+        """Record that a call for unique jobs was accepted, and return the ids for which no job was created."""
+        duplicates: set[JobId] = set()
+        for (job, _), stored_as in zip(call.jobs, answer.jobs, strict=False):
+            history = self.jobs.get(job)
+            if history is not None and history.group is not None:
+                # A resent call for an existing job is answered without any effect.
+                if len(history.enqueues) == 1:
+                    history.enqueues[0].accepted_us = at_us
+                history.enqueues[-1].stored_as = stored_as
+                if stored_as != job:
+                    duplicates.add(job)
+        return duplicates
 
     def _on_job_finished(self, node: SimNode, event: JobFinished, at_us: int) -> None:
         history = self.jobs.get(event.job)
@@ -369,7 +417,7 @@ class JobHistories:
     def backups(self, history: JobHistory) -> int:
         """Return the number of backups that a job requires."""
         requested = self._specs[history.task].backups
-        return self._backups if requested is None else requested
+        return self.default_backups if requested is None else requested
 
     def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
         """Record the time at which a job's primary has written to its journal that the job has finished."""

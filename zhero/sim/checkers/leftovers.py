@@ -16,15 +16,14 @@ import gc
 from collections import deque
 from collections.abc import Container, Iterator
 from enum import Enum
-from typing import cast
 
 from ...core.jobs.shard import Shard
 from ...core.journal.compaction import Compaction
 from ...core.schema.ids import JobId
+from ...core.schema.values import Header
 from ..processes.node import SimNode
 from ..trace import format_job_id, format_value
 
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _CACHES = {
     "Admission._handed_off": "recognizes repeated enqueue calls for a minute after a handoff",
     "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
@@ -71,8 +70,8 @@ def _search(node: SimNode, finished: Container[JobId]) -> Iterator[str]:
                 visited.add(id(item))
                 if isinstance(item, Shard):
                     yield f"an unused copy of a shard of {format_value(item.primary)} in {name}"
-                elif _is_component(item) or isinstance(item, _CONTAINERS):
-                    pending.append((cast("object", item), name))
+                elif _is_component(item) or _is_container(item):
+                    pending.append((item, name))
 
 
 def _references(holder: object, holder_name: str) -> list[tuple[object, str]]:
@@ -82,6 +81,11 @@ def _references(holder: object, holder_name: str) -> list[tuple[object, str]]:
     return [(item, holder_name) for item in gc.get_referents(holder)]
 
 
+def _is_container(item: object) -> bool:
+    return isinstance(item, dict | list | tuple | set | frozenset | deque)
+
+
 def _is_component(item: object) -> bool:
     # A `Compaction` describes the contents of the journal, where a finished job stays until the next compaction.
-    return type(item).__module__.startswith("zhero.core.") and not isinstance(item, Enum | Compaction)
+    # A `Header` can be cached after its last job has finished, and names the workflow of a step.
+    return type(item).__module__.startswith("zhero.core.") and not isinstance(item, Enum | Compaction | Header)

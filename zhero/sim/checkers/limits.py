@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ...codec.matching import read_param
 from ...core.schema.constraints import LimitSpec
@@ -28,6 +28,7 @@ from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, TraceStep
+from .definitions import DefinitionHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories, runs_again
 from .runs import fault_window_us
@@ -69,12 +70,14 @@ class LimitChecker:
     def __init__(
         self,
         specs: Iterable[TaskSpec],
+        definitions: DefinitionHistory,
         histories: JobHistories,
         fault_history: FaultHistory,
         scenario: Scenario,
         coverage: Counter[str],
     ) -> None:
         self._limits = {spec.name: spec.limits for spec in specs if spec.limits}
+        self._definitions = definitions
         self._histories = histories
         self._fault_history = fault_history
         self._fault_window_us = fault_window_us(scenario)
@@ -88,6 +91,22 @@ class LimitChecker:
             found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
         return found
 
+    def _loosest(self, limit: LimitSpec, job: JobId) -> LimitSpec:
+        """Return `limit` with the highest values that a deploy may have given it when `job` was assigned."""
+        history = self._histories.jobs.get(job)
+        since_us = (0 if history is None else history.assigned_us) - self._fault_window_us
+        versions = [
+            version
+            for task, limits in self._limits.items()
+            if limit in limits
+            for spec in self._definitions.versions_since(task, since_us)
+            for version in spec.limits
+            if version.name == limit.name
+        ] or [limit]
+        return replace(
+            limit, running=max(item.running for item in versions), starts=max(item.starts for item in versions)
+        )
+
     def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
         """Check that a job that is starting exceeds no concurrency limit and respects strict FIFO order.
 
@@ -99,7 +118,7 @@ class LimitChecker:
             usage.awaiting_retry.pop(run.job, None)
             usage.started.add(run.job)
             usage.runs[run.job, node] = at_us
-            limit = usage.limit
+            limit = self._loosest(usage.limit, run.job)
             if limit.running and len(usage.runs) > limit.running:
                 self._require_exemption(
                     usage, f"the limit {limit.name} is exceeded: {len(usage.runs)} jobs are running at once", run.job
@@ -165,7 +184,7 @@ class LimitChecker:
             for usage in (
                 self._get_usages(history.task, history.enqueues[0].params) if history and history.enqueues else ()
             ):
-                limit = usage.limit
+                limit = self._loosest(usage.limit, job)
                 if not limit.starts:
                     continue
                 if job not in usage.started:  # the previous owner died before its assignment reached another node

@@ -33,8 +33,9 @@ from ..coverage import count_exemption
 from ..environment.calendar import SKEW_MAX_MS, next_cron_time, period_ms
 from ..processes.node import SimNode
 from ..scenario import Scenario
+from ..tasks import SimTask
 from ..trace import InvariantViolation, TraceStep
-from ..workload import SimTask
+from .definitions import DefinitionHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory
 
@@ -46,6 +47,8 @@ _REPORT_MAX_MS = 1_500
 """The maximum time from the end of a periodic job until the job's primary receives the report."""
 _START_DELAY_MAX_US = 1_500_000
 """The maximum delay between the due time of a periodic job and its start, in a healthy cluster."""
+_WATCHED_PERIOD_MAX_MS = 10_000
+"""The longest period for which the checker waits to see the next run."""
 _FAILOVER_MAX_MS = 12_000
 """How long periodic tasks are allowed to pause after the elected leader, which holds their schedules, has died."""
 _DUE_ERROR_MAX_US = 500_000
@@ -85,6 +88,7 @@ class OccurrenceChecker:
         self,
         sim_tasks: Iterable[SimTask],
         backups: int,
+        definitions: DefinitionHistory,
         histories: JobHistories,
         fault_history: FaultHistory,
         scenario: Scenario,
@@ -95,6 +99,7 @@ class OccurrenceChecker:
         self._blackout_at_us = 0
         self._defined: dict[str, dict[str, TaskSpec]] = {}  # address -> its task definitions
         self._sim_tasks = {sim_task.spec.name: sim_task for sim_task in sim_tasks if sim_task.spec.is_periodic}
+        self._definitions = definitions
         self._histories = histories
         self._fault_history = fault_history
         self._drift_ppm = scenario.drift_ppm
@@ -248,7 +253,11 @@ class OccurrenceChecker:
         if not run_record.ended_us:
             return f"periodic job {number} started while the previous job {series.number} was still running"
         spec = self._spec(history.task)
-        period_us = spec.frequency_ms * 1_000_000_000 // (1_000_000 + self._drift_ppm) - _ROUNDING_US
+        versions = self._definitions.versions_since(history.task, series.started_us - _FAULT_WINDOW_US)
+        period_us = (
+            min(version.frequency_ms for version in versions) * 1_000_000_000 // (1_000_000 + self._drift_ppm)
+            - _ROUNDING_US
+        )
         if not spec.fixed_rate and at_us - run_record.ended_us < period_us:
             return (
                 f"periodic job {number} started too early, only {(at_us - run_record.ended_us) // 1000} ms after "
@@ -304,14 +313,33 @@ class OccurrenceChecker:
 
     # --- liveness -----------------------------------------------------------------------------------------------------
 
-    def max_wait_us(self) -> int:
+    def max_wait_us(self, live_nodes: list[SimNode]) -> int:
         """Return the time within which every periodic task must start at least one job, if the cluster is idle."""
-        durations_us = [
-            1000
-            * (_max_interval_ms(sim_task.spec) + (sim_task.retries + 1) * (sim_task.run_ms[1] + sim_task.backoff_ms[1]))
-            for sim_task in self._sim_tasks.values()
+        durations_ms = [
+            _max_interval_ms(spec) + (sim_task.retries + 1) * (sim_task.run_ms[1] + sim_task.backoff_ms[1])
+            for task, sim_task in self._sim_tasks.items()
+            if (spec := _newest_spec(live_nodes, task) or sim_task.spec).frequency_ms <= _WATCHED_PERIOD_MAX_MS
         ]
-        return max(durations_us, default=0) + _SLACK_US
+        return 1000 * max(durations_ms, default=0) + _SLACK_US
+
+    def find_outdated_period(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
+        """Return an error if a schedule does not follow the newest definition of its task (P9), or else None."""
+        for node in live_nodes:
+            delayed = node.engine.shards.delayed
+            for task, schedule in delayed.shard.schedules.items() if delayed is not None else ():
+                spec = _newest_spec(live_nodes, task)
+                if spec is None or not spec.frequency_ms or not schedule.is_waiting:
+                    continue
+                due_in_ms = schedule.due_at_ms - node.clock.now_ms()
+                # A caller can postpone the next run, and a merge converts the due time with an outdated clock offset.
+                error_ms = _SLACK_US // 1000 + 2 * self._drift_ppm * node.clock.elapsed_us() // 1_000_000_000
+                if schedule.frequency_ms != spec.frequency_ms or due_in_ms > 2 * spec.frequency_ms + error_ms:
+                    return InvariantViolation(
+                        f"P9: the period is {spec.frequency_ms} ms, but the schedule on {node.address} has a period of "
+                        f"{schedule.frequency_ms} ms and is due in {due_in_ms} ms",
+                        task,
+                    )
+        return None
 
     def check_all_continue(self, live_nodes: list[SimNode], since_us: int) -> None:
         """Check that exactly one node has the schedules, and that each schedule has started a job since `since_us`.
@@ -330,13 +358,25 @@ class OccurrenceChecker:
         }
         for task, series in self._series.items():
             able_nodes = [node for node in live_nodes if task in node.observed.specs]
-            if not able_nodes:
+            spec = _newest_spec(live_nodes, task)
+            if spec is None:
                 continue
             if task not in schedules:
                 raise InvariantViolation("P4: the schedule of a periodic task is lost", task)
-            can_run = any(node.observed.capacity for node in able_nodes) and self._spec(task).scope == "any"
-            if can_run and not schedules[task].stopped and series.last_run_us < since_us:
+            can_run = any(node.observed.capacity for node in able_nodes) and spec.scope == "any"
+            if (
+                can_run
+                and spec.frequency_ms <= _WATCHED_PERIOD_MAX_MS
+                and not schedules[task].stopped
+                and series.last_run_us < since_us
+            ):
                 raise InvariantViolation("P4: a periodic task has stopped running in a healthy cluster", task)
+
+
+def _newest_spec(live_nodes: list[SimNode], task: str) -> TaskSpec | None:
+    """Return the definition of a task with the highest version among the live nodes, or None if none has the task."""
+    specs = [node.observed.specs[task] for node in live_nodes if task in node.observed.specs]
+    return max(specs, key=lambda spec: spec.version, default=None)
 
 
 def _max_interval_ms(spec: TaskSpec) -> int:

@@ -234,7 +234,7 @@ class RunChecker:
             raise InvariantViolation(
                 f"P3: {header.task} started on {node.address}, which does not have that task", run.job
             )
-        enqueues = self._get_enqueues(history)
+        enqueues = self._get_sources(history)
         if enqueues and all(run.params != enqueue.params for enqueue in enqueues):
             raise InvariantViolation(
                 f"P3: a job's arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}",
@@ -267,11 +267,17 @@ class RunChecker:
         parent = self._histories.jobs.get(history.parent)
         return history.enqueues or (parent.enqueues if parent is not None else [])
 
+    def _get_sources(self, history: JobHistory) -> list[ObservedEnqueue]:
+        """Return the enqueue calls whose arguments and options a job may have, including those of its replacements."""
+        if history.group is not None and history.group.rule.then in ("replace", "again"):
+            return [*history.enqueues, *history.group.enqueues]
+        return self._get_enqueues(history)
+
     # --- permission to start ------------------------------------------------------------------------------------------
 
     def _find_objection(self, history: JobHistory, run: Run, node: SimNode, at_us: int) -> str:
         """Describe the rule that this job breaks by starting now. Return "" if it breaks no rule."""
-        early_us = self._early_us(history, at_us)
+        early_us = self._early_us(history, run, at_us)
         if early_us > 0:
             raise InvariantViolation(f"P3: a job started {early_us // 1000} ms early on {node.address}", run.job)
         if not history.runs:
@@ -325,15 +331,19 @@ class RunChecker:
             self._limits.id_ttl_ms
         )
 
-    def _early_us(self, history: JobHistory, at_us: int) -> int:
+    def _early_us(self, history: JobHistory, run: Run, at_us: int) -> int:
         """Return how many microseconds too early the job starts at `at_us`, allowing for clock drift.
 
         A result of 0 or less means that the job is not early.
         """
-        enqueues = self._get_enqueues(history)
-        early_us = min(
-            (enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms) - at_us for enqueue in enqueues), default=0
-        )
+        due_times_us = [
+            enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms)
+            for enqueue in self._get_sources(history)
+            if history.group is None or enqueue.params == run.params
+        ]
+        if history.group is not None and history.group.rule.max_wait_ms:
+            due_times_us.append(history.enqueues[0].at_us + self._min_duration_us(history.group.rule.max_wait_ms))
+        early_us = min(due_times_us, default=at_us) - at_us
         # Each new primary converts timestamps to its own clock, using an offset that may be out of date.
         broadcast = self._histories.jobs.get(history.parent, history)
         return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION

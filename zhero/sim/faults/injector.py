@@ -98,8 +98,9 @@ class FaultInjector:
         self._routes.refused.clear()
         for node in self._live_nodes():
             node.wake_up()
-        if self._simulation.addresses[0].live_node is None and (self._first_is_seed() or not self._live_nodes()):
-            self._simulation.start_at(self._simulation.addresses[0])
+        first = self._simulation.addresses[0]
+        if first.live_node is None and not first.stays_away and (self._first_is_seed() or not self._live_nodes()):
+            self._simulation.start_at(first)
         if self._simulation.options.limits.majority:
             for address in self._simulation.addresses[: self._simulation.scenario.nodes]:
                 if address.live_node is None:

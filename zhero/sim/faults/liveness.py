@@ -4,9 +4,10 @@ The phase first ends all faults, and then checks these conditions in order:
 
 1. The nodes agree on the member list, and on which node is the owner (elected leader) of the delayed queue.
 2. Every member replies to a cluster-wide query.
-3. All accepted jobs finish.
-4. Every periodic task keeps running.
-5. All engines are idle and hold no leftovers.
+3. Each node applies the expected pauses. An operator then resumes all jobs.
+4. All accepted jobs finish, and no accepted change has been undone.
+5. Every periodic task keeps running.
+6. All engines are idle and hold no leftovers.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from typing import Protocol
 
 from ...core.limits import SOLO_AFTER_MS, Profile
 from ...core.schema.ids import JobId
-from ...core.schema.requests import ClusterStatus, GetStatus, Leave
+from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs
 from ..checkers.cluster import ClusterChecker
 from ..checkers.disk_history import DiskHistory
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import MembershipChecker, find_disagreement
+from ..checkers.pauses import PauseChecker
 from ..processes.address import SimAddress
 from ..processes.node import SimNode
 from ..scenario import Scenario
@@ -56,7 +58,9 @@ The check is too slow for larger clusters.
 """
 LEFTOVERS_MAX_US = 90_000_000
 """How long an engine may keep something that it no longer needs, after all jobs have finished."""
-_LEFTOVERS_POLL_US = 700_000
+EXCHANGE_MAX_US = 20_000_000
+"""How long the members of a healthy cluster may need to exchange pauses, definitions and the contents of shards."""
+_POLL_US = 700_000
 IDLE_US = 10_000_000
 """How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
@@ -116,6 +120,8 @@ class LivenessPhase:
                     node.define([sim_task.spec for sim_task in simulation.workload.sim_tasks])
         if not self._check_convergence():
             return
+        if simulation.cluster_checker is not None and simulation.cluster_checker.pause_checker.filters:
+            self._check_pauses_and_resume(simulation.cluster_checker.pause_checker)
         if simulation.generates_load and simulation.scenario.idle and simulation.scenario.nodes > 1:
             self._check_idle_traffic()
         if simulation.options.node_leaves and simulation.generates_load and simulation.live_nodes:
@@ -149,6 +155,32 @@ class LivenessPhase:
         has_majority = any(map(_may_start, simulation.live_nodes))
         simulation.coverage["no majority came back"] += not has_majority
         return has_majority
+
+    def _await_no_violation(self, find: Callable[[], InvariantViolation | None]) -> None:
+        """Give the nodes time to exchange their states, until `find` no longer returns an error. Otherwise raise it."""
+        simulation = self._simulation
+        deadline_us = simulation.now_us + EXCHANGE_MAX_US
+        while (violation := find()) is not None:
+            if simulation.now_us >= deadline_us:
+                raise violation
+            simulation.run_until(simulation.now_us + _POLL_US)
+
+    def _check_pauses_and_resume(self, pause_checker: PauseChecker) -> None:
+        """Check that every node reports the expected pauses. Then resume all jobs, so that they can finish."""
+        simulation = self._simulation
+
+        def find_mismatch() -> InvariantViolation | None:
+            statuses = [
+                (node, answer) for node, answer in self._request_statuses() if isinstance(answer, ClusterStatus)
+            ]
+            mismatches = (pause_checker.find_mismatch(*status, simulation.now_us) for status in statuses)
+            return next(filter(None, mismatches), None)
+
+        self._await_no_violation(find_mismatch)
+        callers = [address.local_caller for address in simulation.addresses if address.live_node is not None]
+        for task, where in pause_checker.filters:
+            for caller in filter(None, callers[:1]):
+                caller.call(PauseJobs(task, where, is_lifted=True))
 
     def _shut_down_one_node(self) -> None:
         simulation = self._simulation
@@ -227,9 +259,18 @@ class LivenessPhase:
         unanswered = reply_checker.find_unanswered(simulation.live_nodes)
         if unanswered is not None:
             raise InvariantViolation(*unanswered)
+        cluster_checker.unique_checker.check_newest_ran(
+            lambda job: loss_checker.is_stuck(simulation.live_nodes, job), simulation.now_us
+        )
+        self._await_no_violation(
+            lambda: (
+                cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us)
+                or cluster_checker.occurrence_checker.find_outdated_period(simulation.live_nodes)
+            )
+        )
         if not any(map(_has_backlog, simulation.live_nodes)):
             self._check_windows_open()
-        since_us, wait_us = simulation.now_us, cluster_checker.occurrence_checker.max_wait_us()
+        since_us, wait_us = simulation.now_us, cluster_checker.occurrence_checker.max_wait_us(simulation.live_nodes)
         watched = bool(wait_us) and len(simulation.live_nodes) <= WATCHED_MAX_COUNT and simulation.rng.random() < 0.5
         # A backlog can delay a periodic job for any length of time.
         if watched and not any(map(_has_backlog, simulation.live_nodes)):
@@ -246,7 +287,7 @@ class LivenessPhase:
 
         lasting = find()
         while lasting and simulation.now_us < deadline_us:
-            simulation.run_until(simulation.now_us + _LEFTOVERS_POLL_US)
+            simulation.run_until(simulation.now_us + _POLL_US)
             lasting &= find()
         if lasting:
             first = min(lasting)
@@ -314,26 +355,30 @@ class LivenessPhase:
         Returns:
             A description of the first incomplete reply, or an empty string if all replies are complete.
         """
-        simulation = self._simulation
-        queries = [
-            (address.local_caller, address.local_caller.call(GetStatus()))
-            for address in simulation.addresses
-            if address.live_node and address.local_caller
-        ]
-        simulation.run_until(
-            simulation.now_us + simulation.profile.answer_ms * 1100,
-            lambda: all(ref in caller.answers for caller, ref in queries),
-        )
-        for caller, ref in queries:
-            answer = caller.answers.get(ref)
+        answers = self._request_statuses()
+        for _, answer in answers:
             if not isinstance(answer, ClusterStatus):
                 return f"a status query got an unexpected reply: {format_value(answer)}"
-            if answer.unreachable or len(answer.members) != len(queries):
+            if answer.unreachable or len(answer.members) != len(answers):
                 return (
-                    f"the cluster status lists {len(answer.members)} of {len(queries)} live nodes, "
+                    f"the cluster status lists {len(answer.members)} of {len(answers)} live nodes, "
                     f"and these members did not reply: {answer.unreachable}"
                 )
         return ""
+
+    def _request_statuses(self) -> list[tuple[SimNode, Answer | None]]:
+        """Request the cluster status from every node, and return each node with its reply, or with None."""
+        simulation = self._simulation
+        queries = [
+            (node, address.local_caller, address.local_caller.call(GetStatus()))
+            for address in simulation.addresses
+            if (node := address.live_node) and address.local_caller
+        ]
+        simulation.run_until(
+            simulation.now_us + simulation.profile.answer_ms * 1100,
+            lambda: all(ref in caller.answers for _, caller, ref in queries),
+        )
+        return [(node, caller.answers.get(ref)) for node, caller, ref in queries]
 
     def _check_idle_traffic(self) -> None:
         """Check that idle nodes send very few frames."""

@@ -94,7 +94,8 @@ class OutageInjector:
             if disk is None:
                 continue
             disk.is_full = disk.is_slow = disk.fails = False
-            if address.node is None or not address.node.has_exited:
+            # Skip a disk that has replaced the one that the last process used.
+            if address.node is None or not address.node.has_exited or address.stays_away or not disk.boot:
                 continue
             if simulation.disks is not None and self._rng.random() < simulation.disks.restart_probability:
                 self._coverage["restart from a journal"] += 1

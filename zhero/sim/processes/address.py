@@ -28,7 +28,7 @@ class SimAddress:
         past_nodes: The earlier processes, oldest first.
         node_id: The node id that every new process uses, or None if each process gets a new id.
         disk: The disk that holds the journal, or None if there is no journal.
-        stays_away: Whether no process may start here until all faults are healed.
+        stays_away: Whether the node is in a long absence, so that it does not restart when the faults end.
     """
 
     name: str

@@ -11,10 +11,11 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
+from ...codec.values import encode
 from ...core.schema.ids import JobId
 from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, interrupted_report
+from ..tasks import SimTask
 from ..trace import InvariantViolation
-from ..workload import SimTask
 
 CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
@@ -23,6 +24,8 @@ RunCallback = Callable[[Run, RunReport | None], None]
 
 Its second argument is None for the start, and the executor's report for the finish.
 """
+SaveCallback = Callable[[JobId, bytes, Callable[[], None]], None]
+"""A function that saves a job's checkpoint, and calls its last argument when the engine has replied."""
 
 
 class SimExecutor:
@@ -33,6 +36,7 @@ class SimExecutor:
         slots: The number of jobs that run concurrently.
         window: The number of additional jobs that the executor accepts in advance.
         on_run: Called when a job actually starts running, and again when it finishes.
+        save: Called when a job saves a checkpoint.
     """
 
     def __init__(
@@ -44,7 +48,9 @@ class SimExecutor:
         slots: int,
         window: int,
         on_run: RunCallback,
+        save: SaveCallback,
     ) -> None:
+        self._save = save
         self.slots = slots
         self.window = window
         self._rng = rng
@@ -143,9 +149,23 @@ class SimExecutor:
         self._running[run.job] = run
         self._started.append(run.job)
         self.on_run(run, None)
-        duration_ms, finished = self._sim_tasks[run.header.task].draw_run(run, self._rng)
-        self._call_later(duration_ms * 1000 + self._rng.randint(0, 999), lambda: self._finish_run(run, finished))
+        sim_task = self._sim_tasks[run.header.task]
+        duration_ms, finished = sim_task.draw_run(run, self._rng)
+        part_us = (duration_ms * 1000 + self._rng.randint(0, 999)) // (sim_task.checkpoints + 1)
+        self._continue_run(run, finished, part_us, sim_task.checkpoints)
         self._wake()
+
+    def _continue_run(self, run: Run, finished: RunReport, part_us: int, checkpoints_left: int) -> None:
+        """Run a job for `part_us`. Then save a checkpoint and wait for the reply, or finish the run."""
+
+        def end_part() -> None:
+            if not checkpoints_left:
+                self._finish_run(run, finished)
+            elif self._running.get(run.job) is run:
+                state = encode(self._rng.getrandbits(60), "checkpoint")
+                self._save(run.job, state, lambda: self._continue_run(run, finished, part_us, checkpoints_left - 1))
+
+        self._call_later(part_us, end_part)
 
     def _finish_run(self, run: Run, finished: RunReport) -> None:
         if self._running.get(run.job) is not run:

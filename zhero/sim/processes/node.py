@@ -34,11 +34,20 @@ from ...core.schema.effects import (
 )
 from ...core.schema.entries import Entry
 from ...core.schema.events import DiskFailed, IdentityTaken
-from ...core.schema.ids import NodeId
+from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
-from ...core.schema.requests import AbandonRequest, Answer, Call, ClientRequest, Enqueue, Leave, LeaveResult
+from ...core.schema.requests import (
+    AbandonRequest,
+    Answer,
+    Call,
+    ClientRequest,
+    Enqueue,
+    Leave,
+    LeaveResult,
+    SaveCheckpoint,
+)
 from ...core.schema.values import Run, RunReport, TaskSpec
 from ..environment.calendar import WALL_CLOCK_STEP_MS, next_cron_time
 from ..environment.clock import SimClock
@@ -55,8 +64,9 @@ from ..model.invariants import (
 from ..model.jobs import JobModel
 from ..model.schedules import ScheduleModel
 from ..scenario import Scenario
+from ..tasks import SimTask
 from ..trace import InvariantViolation, TraceStep
-from ..workload import SimOptions, SimTask
+from ..workload import SimOptions
 from .alarm import SimAlarm
 from .executor import SimExecutor
 from .heartbeat import SimHeartbeat
@@ -112,7 +122,7 @@ class SimEnvironment(Protocol):
 
     @property
     def uses_model(self) -> bool:
-        """Whether the simulation checks its node against the reference model. This requires one node and no disk."""
+        """Whether the reference model checks the node."""
         ...
 
     def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
@@ -162,6 +172,8 @@ class SimNode:
         endpoint, heartbeat_endpoint = f"tcp://{address}:7040", f"tcp://{address}:7041"
         self.disk = disk
         self.has_lost_disk = False
+        self._saves: dict[int, Callable[[], None]] = {}  # reference of a checkpoint call -> continuation of its run
+        self._last_save_ref = _DISK_FAILURE_CALL_REF
         boot = clock.now_ms()
         if disk is not None:
             boot = disk.boot = max(boot, disk.boot + 1)
@@ -187,9 +199,10 @@ class SimNode:
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
+        self.has_started_alone = self.engine.has_joined  # whether it began a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
-            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run
+            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save
         )
         self.observed = ObservedState(simulation.coverage)
         self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
@@ -321,6 +334,12 @@ class SimNode:
             return self.engine.call(ref, call, now_ms)
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
 
+    def _save(self, job: JobId, state: bytes, resume: Callable[[], None]) -> None:
+        """Save the checkpoint of a running job, and call `resume` when the engine has replied."""
+        self._last_save_ref -= 1
+        self._saves[self._last_save_ref] = resume
+        self.call(self._last_save_ref, SaveCheckpoint(job, state))
+
     def abandon_call(self, ref: int) -> None:
         """Notify the engine that a local caller no longer waits for the reply to a call."""
 
@@ -371,6 +390,11 @@ class SimNode:
         """Resume the process if it is suspended or blocked, and cancel a crash that is about to be injected."""
         self._effects_left = None
         self.loop.wake_up()
+
+    def suspend(self) -> None:
+        """Suspend the process for a moment, during which the simulation can skip any amount of time."""
+        self.loop.pause(1)
+        self.loop.submit(self._sync_wall_clock)
 
     def crash(self, effects_count: int | None = None) -> None:
         """Kill the process, either now or after it has executed `effects_count` more effects of its engine."""
@@ -506,6 +530,7 @@ class SimNode:
         step.joins_now = step.has_joined and not joined
         if step.joins_now:
             self.joined_at_us = simulation.now_us
+            self.has_started_alone = len(self.engine.members(now_ms)) == 1
         self.loop.last_run_at_us = simulation.now_us
         if not joined and self._uses_model:
             self._defer_enqueues(step)
@@ -574,6 +599,8 @@ class SimNode:
         simulation, sockets = self._simulation, self._sockets
         if isinstance(effect, Start):
             self.executor.submit(effect.runs)
+        elif isinstance(effect, Reply) and effect.ref in self._saves:
+            self._saves.pop(effect.ref)()
         elif isinstance(effect, Reply):
             self.on_reply(effect.ref, effect.answer)
             if isinstance(effect.answer, LeaveResult):

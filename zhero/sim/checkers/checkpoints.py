@@ -1,0 +1,73 @@
+"""Checks that a run continues from the last checkpoint that its job has saved (guarantees P3 and P9).
+
+This checker sees what task code sees: the reply to `save`, and the checkpoint that the next run receives. `changes.py`
+checks the checkpoints inside the shards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+
+from ...core.schema.ids import JobId
+from ...core.schema.requests import ActionResult, Answer, Call, SaveCheckpoint
+from ...core.schema.values import Run
+from ..coverage import count_exemption
+from ..trace import InvariantViolation, format_value
+from .job_history import JobHistories, JobHistory
+from .staleness import Staleness
+
+
+class CheckpointChecker:
+    """A checker that verifies the checkpoint with which each run starts."""
+
+    def __init__(self, histories: JobHistories, staleness: Staleness, coverage: Counter[str]) -> None:
+        self._histories = histories
+        self._staleness = staleness
+        self._coverage = coverage
+        self._saved: dict[JobId, list[bytes]] = {}  # job -> the checkpoints that its runs have sent, oldest first
+        self._confirmed: dict[JobId, tuple[bytes, int]] = {}  # job -> its last confirmed checkpoint, and the time
+
+    def on_call(self, call: SaveCheckpoint) -> None:
+        """Record that a run has sent a checkpoint."""
+        self._saved.setdefault(call.job, []).append(call.state)
+
+    def on_answer(self, call: Call, answer: Answer, at_us: int) -> None:
+        """Record that a run was told that its checkpoint is stored."""
+        if isinstance(call, SaveCheckpoint) and answer == ActionResult(True):
+            self._confirmed[call.job] = (call.state, at_us)
+
+    def on_run_start(self, history: JobHistory, run: Run, at_us: int) -> None:
+        """Check the checkpoint of a starting run. Call this before the run is recorded.
+
+        Raises:
+            InvariantViolation: The job never saved this checkpoint, or has saved a later one.
+        """
+        saved = [b"", *self._saved.get(run.job, ())]
+        if run.checkpoint not in saved:
+            raise InvariantViolation(
+                f"P3: a job started with the checkpoint {format_value(run.checkpoint)}, which it never saved", run.job
+            )
+        self._coverage["run continued from a checkpoint"] += bool(run.checkpoint)
+        confirmed, confirmed_us = self._confirmed.pop(run.job, (b"", 0))
+        # A later enqueue call with the same id creates a new job.
+        if saved.index(run.checkpoint) >= saved.index(confirmed) or len(history.enqueues) > 1:
+            if confirmed and len(history.enqueues) == 1:
+                self._confirmed[run.job] = (confirmed, confirmed_us)
+            return
+        # If two workers have had the job, their checkpoints are concurrent, and either may win.
+        has_overlapped = any(
+            not earlier.ended_us or earlier.ended_us > later.at_us
+            for earlier, later in pairwise(history.runs)
+            if not earlier.node.has_exited or earlier.node.exited_at_us > later.at_us
+        )
+        exemption = (
+            self._staleness.find_separation(confirmed_us, at_us)
+            or self._staleness.find_loss(confirmed_us, self._histories.backups(history), at_us)
+            or ("two workers had the job" if has_overlapped else "")
+        )
+        if not exemption:
+            raise InvariantViolation(
+                f"P9: a job started without the checkpoint that was confirmed at {confirmed_us / 1000:.0f} ms", run.job
+            )
+        count_exemption(self._coverage, "P9: a job started without its last checkpoint", exemption)

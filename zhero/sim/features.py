@@ -1,0 +1,94 @@
+"""The features that a simulation uses in addition to plain jobs, and the tasks that each feature needs.
+
+Every seed may use every feature, but each uses only some of them (swarm testing). This keeps a seed cheap, and lets a
+feature dominate in some simulations. Cancellation, delays, retries, broadcasts and periodic tasks are always in use.
+
+Features are drawn from their own random generator. A seed therefore has the same cluster, limits and faults whichever
+features it uses.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Literal, get_args
+
+from ..core.schema.constraints import LimitSpec, UniqueRule
+from ..core.schema.values import TaskSpec
+from ..core.schema.workflows import WORKFLOW_TASK
+from .scenario import Scenario
+from .tasks import MIXED_ENDS, SimTask
+
+Feature = Literal["cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences"]
+ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
+
+ABSENCE_MAX_NODES = 4
+"""The largest cluster in which a node stays away for a long time. Replacing more nodes would make the seed slow."""
+_SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
+"""The probabilities with which a seed may use each feature."""
+_MODEL_PROBABILITY = 0.5
+"""The probability that a single node without a disk uses no feature, so that the model can check every step."""
+
+_SHARED_LIMIT = LimitSpec("shared", running=2)
+_BY_TEXT = ("text",)
+
+FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
+    "cron": (
+        SimTask(TaskSpec("hourly", cron="2500 UTC"), run_ms=(0, 400)),
+        SimTask(TaskSpec("nightly", cron="3000 UTC", jitter_ms=900), run_ms=(0, 4000), ends=MIXED_ENDS, retries=1),
+        SimTask(TaskSpec("timely", cron="1000 UTC", max_late_ms=1500), run_ms=(0, 100)),
+        SimTask(TaskSpec("weekly", scope="all", cron="3000 UTC"), run_ms=(0, 1000)),
+    ),
+    "limits": (
+        SimTask(
+            TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)),
+            run_ms=(0, 150),
+            ends=MIXED_ENDS,
+            retries=2,
+        ),
+        SimTask(
+            TaskSpec("each", limits=(LimitSpec("each(text)", 1, "text"), _SHARED_LIMIT)),
+            run_ms=(0, 200),
+            ends=MIXED_ENDS,
+            retries=1,
+        ),
+        SimTask(TaskSpec("mine", priority=5, limits=(_SHARED_LIMIT,)), run_ms=(500, 6_000)),
+        SimTask(TaskSpec("paced", limits=(LimitSpec("paced()", starts=10, per_ms=1_000, burst=2),)), run_ms=(0, 50)),
+        SimTask(TaskSpec("slow", limits=(LimitSpec("slow()", running=2, starts=2, per_ms=3_000),)), run_ms=(0, 500)),
+    ),
+    "flows": (SimTask(TaskSpec(WORKFLOW_TASK), run_ms=(0, 50), ends=(("snooze", 1),)),),
+    "unique": (
+        SimTask(TaskSpec("sync", unique=UniqueRule(_BY_TEXT)), run_ms=(10, 800), ends=MIXED_ENDS, retries=1),
+        SimTask(TaskSpec("submit", unique=UniqueRule(_BY_TEXT, "raise", per_ms=2_000)), run_ms=(0, 200)),
+        SimTask(TaskSpec("index", unique=UniqueRule(_BY_TEXT, "replace")), run_ms=(0, 200)),
+        SimTask(
+            TaskSpec("rebuild", unique=UniqueRule(_BY_TEXT, "again", max_wait_ms=15_000)),
+            run_ms=(10, 800),
+            ends=MIXED_ENDS,
+            retries=2,
+            backoff_ms=(1, 3_000),
+        ),
+    ),
+    "checkpoints": (
+        SimTask(
+            TaskSpec("export"),
+            run_ms=(100, 1_200),
+            ends=(("done", 3), ("raise", 3), ("snooze", 1)),
+            retries=3,
+            backoff_ms=(1, 6_000),
+            checkpoints=2,
+        ),
+    ),
+}
+"""The additional tasks of each feature that needs some."""
+
+
+def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority: bool) -> tuple[Feature, ...]:
+    """Choose at random, from `seed`, which features a simulation uses."""
+    rng = Random(f"features of {seed}")
+    share = rng.choice(_SHARES)
+    features: list[Feature] = [feature for feature in ALL_FEATURES if rng.random() < share]
+    if scenario.idle or (scenario.nodes == 1 and not has_disks and rng.random() < _MODEL_PROBABILITY):
+        return ()
+    # Only a node with a journal can return with old state. In majority mode, replaced nodes would cost the majority.
+    allows_absences = has_disks and not is_majority and scenario.nodes <= ABSENCE_MAX_NODES
+    return tuple(feature for feature in features if feature != "absences" or allows_absences)
