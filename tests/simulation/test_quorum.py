@@ -19,7 +19,7 @@ BUSY_MAJORITY_SEED = 100004
 
 @pytest.mark.parametrize("seed", PARTITION_SEEDS)
 def test_only_nodes_in_the_majority_start_jobs_during_a_partition(seed: int) -> None:
-    result = run_seed(seed)
+    result = run_seed(seed, features=())
     assert result.violation == ""
     assert result.coverage["refused: no_majority"]
     assert result.coverage["run on the larger side"] or seed != BUSY_MAJORITY_SEED
@@ -27,7 +27,7 @@ def test_only_nodes_in_the_majority_start_jobs_during_a_partition(seed: int) -> 
 
 def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Majority, "has_lease", property(lambda self: True, lambda self, value: None), raising=False)
-    assert any("the quorum is" in run_seed(seed).violation for seed in PARTITION_SEEDS)
+    assert any("the quorum is" in run_seed(seed, features=()).violation for seed in PARTITION_SEEDS)
 
 
 def test_simulations_with_low_seed_numbers_never_use_majority_mode() -> None:

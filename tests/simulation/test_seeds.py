@@ -28,20 +28,30 @@ def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, "none")  # test_disks.py covers simulations with disks
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS])
+@cache
+def regression_result(seed: int) -> SeedResult:
+    return run_seed(seed, "none", features=())
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_simulation_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_seed_that_failed_in_the_past_violates_no_invariant(seed: int) -> None:
+    assert regression_result(seed).violation == ""
+
+
 @pytest.mark.xfail(reason="a paused node accepts an outdated handoff: see docs/internals/faults.md", strict=True)
 def test_handoff_to_a_stalled_node_never_repeats_an_at_most_once_job() -> None:
-    assert seed_result(1381).violation == ""
+    assert regression_result(1381).violation == ""
 
 
 def test_random_simulations_together_cover_all_common_situations() -> None:
     summary = SeedSummary()
-    for seed in (*SEEDS, *REGRESSION_SEEDS):
-        summary.add(seed_result(seed))
+    for result in (*map(seed_result, SEEDS), *map(regression_result, REGRESSION_SEEDS)):
+        summary.add(result)
     assert summary.missing_coverage == []
 
 
@@ -83,11 +93,11 @@ def test_process_pool_gives_the_same_results_as_one_process() -> None:
 
 def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
-    assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none"]) == 1
+    assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none", "--features", "none"]) == 1
     output = capsys.readouterr().out
     assert "python -m zhero.sim --seed 5 --trace" in output
     assert "never received" in output
-    assert main(["--seed", "5", "--disks", "none"]) == 1
+    assert main(["--seed", "5", "--disks", "none", "--features", "none"]) == 1
     assert "never received" in capsys.readouterr().out
 
 
@@ -100,8 +110,9 @@ def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,), "all": (3,)})
+    monkeypatch.setattr(command, "FAILED_WITH_FEATURES", ((1, "none", ("limits",)),))
     assert main(["--failed", "--jobs", "1"]) == 0
-    assert "2 seeds, 0 failed" in capsys.readouterr().out
+    assert "3 seeds, 0 failed" in capsys.readouterr().out
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,)})
     assert main(["--failed", "--jobs", "1"]) == 1

@@ -9,12 +9,12 @@ import sys
 import time
 from collections.abc import Iterable
 from dataclasses import fields
-from itertools import chain
+from itertools import chain, starmap
 from typing import NamedTuple
 
-from .failed import FAILED_SEEDS
+from .failed import FAILED_SEEDS, FAILED_WITH_FEATURES
 from .features import ALL_FEATURES, Feature
-from .runner import SeedResult, SeedSummary, format_exemptions, run_seeds
+from .runner import SeedResult, SeedSummary, format_exemptions, run_seed, run_seeds
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 
@@ -141,10 +141,9 @@ def run(count: int, first: int, processes: int, choices: Choices) -> int:
 
 
 def run_failed(processes: int) -> int:
-    """Run the simulations of all seeds in `FAILED_SEEDS`. Return 1 if any of them fails, and 0 otherwise."""
-    summary = summarize(
-        chain.from_iterable(run_seeds(seeds, processes, disks, features=()) for disks, seeds in FAILED_SEEDS.items())
-    )
+    """Run all simulations that `failed.py` lists. Return 1 if any of them fails, and 0 otherwise."""
+    plain = (run_seeds(seeds, processes, disks, features=()) for disks, seeds in FAILED_SEEDS.items())
+    summary = summarize(chain(chain.from_iterable(plain), starmap(run_seed, FAILED_WITH_FEATURES)))
     print(f"previously failed: {summary.format_line()}")
     # Unlike `run`, do not require that the simulations cover all situations that the module `coverage` lists.
     return 1 if summary.failed else 0

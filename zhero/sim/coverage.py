@@ -160,6 +160,32 @@ RARE_SITUATIONS = (
 )
 """Situations that must occur at least once in a run of `RARE_COVERAGE_MIN_SEEDS` or more simulations."""
 
+FEATURE_SITUATIONS = (
+    "cron occurrence",
+    "limit: all permits taken",
+    "limit: rate-limited start",
+    "workflow step started",
+    "duplicate: keep",
+    "duplicate: replace",
+    "duplicate: again",
+    "run continued from a checkpoint",
+    "accepted replacement",
+    "accepted checkpoint",
+    "accepted cancellation",
+    "accepted schedule change",
+    "accepted pause",
+    "accepted resume",
+    "deploy",
+)
+"""Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use each feature."""
+
+ABSENCE_SITUATIONS = (
+    "node returned after hours",
+    "node replaced during an absence",
+    "cluster switched off for hours",
+)
+"""Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use absences."""
+
 DISK_SITUATIONS = (
     "blackout",
     "clean blackout",

@@ -1,11 +1,13 @@
 """Seeds that have violated an invariant in the past. `python -m zhero.sim --failed` runs them all again.
 
-Add a new seed at the end of its list. The test suite runs only the first seeds of each list, so that it does not get
-slower with every new entry.
+A seed is stored with the disks and the features with which it failed, so that it keeps its cluster, limits, faults and
+kinds of calls when features are added to the simulator. Add a new seed at the end of its list. The test suite runs only
+the first seeds of each list, so that it does not get slower with every new entry.
 """
 
 from __future__ import annotations
 
+from .features import Feature
 from .simulation import DiskMode
 
 FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
@@ -111,4 +113,15 @@ FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
         900411,
     ),
 }
-"""The seeds of simulations that have failed in the past, grouped by the `--disks` option that was used."""
+"""The seeds that have failed with `--features none`, grouped by the `--disks` option that was used."""
+
+FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
+    (18, "some", ("limits", "pauses")),
+    (29, "some", ("limits", "pauses")),
+    (510, "some", ("limits", "pauses")),
+    (92530013, "some", ("limits", "pauses")),
+    (91280008, "some", ("cron", "limits", "flows", "pauses")),
+    (91290051, "all", ("cron", "limits", "flows", "pauses")),
+    (91290095, "all", ("cron", "limits", "flows", "pauses")),
+)
+"""The other seeds that have failed, each with its `--disks` and `--features` options."""

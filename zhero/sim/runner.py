@@ -16,8 +16,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from .coverage import COMMON_SITUATIONS, DISK_SITUATIONS, RARE_SITUATIONS, exemptions_in
-from .features import Feature
+from .coverage import (
+    ABSENCE_SITUATIONS,
+    COMMON_SITUATIONS,
+    DISK_SITUATIONS,
+    FEATURE_SITUATIONS,
+    RARE_SITUATIONS,
+    exemptions_in,
+)
+from .features import ALL_FEATURES, Feature
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 
@@ -26,6 +33,8 @@ COVERAGE_MIN_SEEDS = 60
 
 If at least this many of the simulations have disks, each of the `DISK_SITUATIONS` must occur too.
 """
+FEATURES_MIN_SEEDS = 10
+"""The number of simulations with a feature from which a run fails unless the feature's situations have occurred."""
 RARE_COVERAGE_MIN_SEEDS = 400
 """A run of at least this many seeds fails unless each of the `RARE_SITUATIONS` occurs in some simulation."""
 
@@ -126,6 +135,7 @@ class SeedSummary:
 
     coverage: Counter[str] = field(default_factory=Counter[str])
     failed: list[SeedResult] = field(default_factory=list[SeedResult])
+    feature_counts: Counter[Feature] = field(default_factory=Counter[Feature])
     seeds_count: int = 0
     cpu_s: float = 0.0
     cpu_max_s: float = 0.0
@@ -136,6 +146,7 @@ class SeedSummary:
     def add(self, result: SeedResult) -> None:
         self.seeds_count += 1
         self.coverage.update(result.coverage)
+        self.feature_counts.update(result.features)
         self.cpu_s += result.cpu_s
         self.cpu_max_s = max(self.cpu_max_s, result.cpu_s)
         self.virtual_s += result.virtual_s
@@ -151,6 +162,9 @@ class SeedSummary:
         required = list[str](DISK_SITUATIONS if disks_count >= COVERAGE_MIN_SEEDS else ())
         if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model
             required += [*COMMON_SITUATIONS, *(RARE_SITUATIONS if self.seeds_count >= RARE_COVERAGE_MIN_SEEDS else ())]
+        used = {feature for feature in ALL_FEATURES if self.feature_counts[feature] >= FEATURES_MIN_SEEDS}
+        required += FEATURE_SITUATIONS if used | {"absences"} == set(ALL_FEATURES) else ()
+        required += ABSENCE_SITUATIONS if "absences" in used else ()
         return [name for name in required if not self.coverage[name]]
 
     @property
@@ -169,8 +183,9 @@ class SeedSummary:
     def format_lines(self) -> Iterator[str]:
         """Yield the coverage table, the exemptions that were used, and the totals."""
         width = max(map(len, COMMON_SITUATIONS))
-        for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *DISK_SITUATIONS]:
+        for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *FEATURE_SITUATIONS, *ABSENCE_SITUATIONS, *DISK_SITUATIONS]:
             yield f"{name:<{width}} {self.coverage[name]:>9}"
+        yield "seeds per feature: " + ", ".join(f"{name} {self.feature_counts[name]}" for name in ALL_FEATURES)
         yield from format_exemptions(self.coverage)
         if self.missing_coverage and self.seeds_count >= COVERAGE_MIN_SEEDS:
             yield (

@@ -304,7 +304,10 @@ class Workload:
 
     def _enqueue_duplicate_id(self, ids: IdSource) -> Call:
         duplicate = ids.take()
-        return self._build_enqueue([duplicate, ids.take(), duplicate])
+        call = self._build_enqueue([duplicate, ids.take(), duplicate])
+        if call.task in self._changing:  # One job cannot have two deduplication keys.
+            call.jobs[2] = call.jobs[0]
+        return call
 
     def _cancel(self, ids: IdSource) -> Call:
         return CancelJob(self._pick_job())

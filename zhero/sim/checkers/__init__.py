@@ -1,6 +1,6 @@
 """Checkers that observe a whole cluster from outside and verify its guarantees under faults.
 
-The labels P1 to P7 name the guarantees, which docs/internals/faults.md defines:
+The labels P1 to P9 name the guarantees, which docs/internals/faults.md defines:
 
 - P1: An accepted job is not lost.
 - P2: Without a fault, a job starts exactly once.
@@ -9,6 +9,7 @@ The labels P1 to P7 name the guarantees, which docs/internals/faults.md defines:
 - P5: A broadcast runs once on each member.
 - P6: The cluster recovers after a fault.
 - P7: Replies to callers are true.
+- P9: Older state never overrides newer state.
 
 An *exemption* is an injected fault that makes an apparent violation legitimate. For example, a job may run twice if the
 node that ran it was killed.

@@ -164,9 +164,10 @@ class ClusterChecker:
         self.quorum_checker.on_run_start(run, node, self.fault_history.processes, at_us)
         self.run_checker.on_run_start(history, run, node, primaries, at_us)
         assert history is not None
+        self._coverage["workflow step started"] += bool(history.flow)
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
         self.checkpoint_checker.on_run_start(history, run, at_us)
-        self.unique_checker.on_run_start(history, run)
+        self.unique_checker.on_run_start(history, run, at_us)
         self.histories.record_run_start(history, run, node, primaries, at_us)
         self.occurrence_checker.on_run_start(history, run, node, at_us)
         self.limit_checker.on_run_start(run, node, at_us)

@@ -98,6 +98,8 @@ class FaultHistory:
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record the membership, failover and journal events that a node emitted in this simulation step."""
+        if self._owners_count > 1:  # An owner steps down without an event.
+            self._record_owners(step.at_us)
         for effect in step.effects:
             if not isinstance(effect, Emit):
                 continue
@@ -112,9 +114,6 @@ class FaultHistory:
                 if incarnation in self._deaths:
                     self._deaths[incarnation].known_us = step.at_us
             elif isinstance(event, OwnerChanged):
-                before, self._owners_count = self._owners_count, self.owners_count()
-                if max(before, self._owners_count) > 1:
-                    self._two_owners_at_us = step.at_us
                 self._record_owners(step.at_us)
             elif isinstance(event, PeerJoined):
                 key = (node, event.member.incarnation.node, event.member.incarnation.boot)
@@ -133,10 +132,7 @@ class FaultHistory:
         """Record that a process has exited, and which other faults were active at that time."""
         if node.observed.journal_late_since_us:
             self.disk_history.record_loss(node.address, at_us, node.observed.journal_late_since_us)
-        if self._owners_count > 1:
-            self._two_owners_at_us = at_us
-            self._owners_count = self.owners_count()
-            self._record_owners(at_us)
+        self._record_owners(at_us)
         if node in self.disk_history.clean_blackout_victims:
             victims = [
                 item
@@ -241,15 +237,22 @@ class FaultHistory:
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
     def _record_owners(self, at_us: int) -> None:
-        """Record whether there are several owners because a partition keeps them apart."""
+        """Record whether there are several owners, and whether a partition keeps them apart."""
+        before, self._owners_count = self._owners_count, self.owners_count()
+        if max(before, self._owners_count) > 1:
+            self._two_owners_at_us = at_us
+        if self._owners_count > 1:
+            self._partitioned_owners = self._partitioned_owners or self._find_partition(at_us)
+        elif self._partitioned_owners:
+            self._last_partitioned_owners, self._partitioned_owners = (at_us, self._partitioned_owners), ""
+
+    def _find_partition(self, at_us: int) -> str:
+        if self.was_cut(at_us - self._failover_us):
+            return "a network partition separated two owners"
         owners = [node for node in self.processes if not node.has_exited and _serves_delayed_queue(node)]
-        if self.owners_count() < 2:
-            if self._partitioned_owners:
-                self._last_partitioned_owners, self._partitioned_owners = (at_us, self._partitioned_owners), ""
-        elif self.was_cut(at_us - self._failover_us):
-            self._partitioned_owners = "a network partition separated two owners"
-        elif any(not self._have_met(first, second) for first, second in combinations(owners, 2)):
-            self._partitioned_owners = "two owners had not found each other yet"
+        if any(not self._have_met(first, second) for first, second in combinations(owners, 2)):
+            return "two owners had not found each other yet"
+        return ""
 
     def _have_met(self, first: SimNode, second: SimNode) -> bool:
         return all(

@@ -297,8 +297,8 @@ class JobHistories:
                 if scope == "all":
                     self.broadcasts.setdefault(call.task, []).append(history)
             history.enqueues.append(ObservedEnqueue(call, params, node, at_us, stored_as=job))
-            # A job with a custom id is deduplicated by that id alone. If a call repeats an id, only the first counts.
-            if spec.unique is not None and not call.keyed and params == history.enqueues[0].params:
+            # A job with a custom id is deduplicated by that id alone.
+            if spec.unique is not None and not call.keyed:
                 key = unique_key(call.task, params, spec.unique)
                 history.group = group = self.unique_groups.setdefault(key, UniqueGroup(spec.unique))
                 group.jobs[job] = history

@@ -24,6 +24,7 @@ from ..trace import InvariantViolation, TraceStep
 from .fault_history import FaultHistory
 from .staleness import Staleness
 
+_NEVER_US = 1 << 60
 _CLOCK_ERROR_US = 4_000 * SKEW_MAX_MS
 """How much the wall clocks of two nodes can differ, including the drift since each engine last read its wall clock."""
 
@@ -35,6 +36,7 @@ class _PauseCall:
     Attributes:
         informed: The members to which the node sent the rule. After the reply, only those that confirmed it.
         confirmed_us: The time of the reply, or 0 if there was none.
+        may_be_deferred: Whether the node was joining or recovering, so that it may have handled the call later.
     """
 
     call: PauseJobs
@@ -42,7 +44,15 @@ class _PauseCall:
     caller: Caller
     at_us: int
     informed: list[SimNode] = field(default_factory=list[SimNode])
+    may_be_deferred: bool = False
     confirmed_us: int = 0
+
+    @property
+    def latest_us(self) -> int:
+        """The latest time at which the node can have handled the call."""
+        if not self.may_be_deferred:
+            return self.at_us
+        return self.confirmed_us or (self.node.exited_at_us if self.node.has_exited else _NEVER_US)
 
 
 class PauseChecker:
@@ -64,7 +74,7 @@ class PauseChecker:
         members = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
         informed = [process for process in self._fault_history.processes if process.incarnation in members]
         calls = self._calls.setdefault(call.task, {}).setdefault(call.where, [])
-        calls.append(_PauseCall(call, node, caller, at_us, informed))
+        calls.append(_PauseCall(call, node, caller, at_us, informed, may_be_deferred=not node.engine.is_stable))
 
     def on_answer(self, node: SimNode, caller: Caller, call: PauseJobs, answer: Answer, at_us: int) -> None:
         """Record which members have confirmed a call, or forget the call if it was refused."""
@@ -128,12 +138,15 @@ def _last_call(calls: list[_PauseCall]) -> _PauseCall | None:
     """Return the call that must win, or None if that is not certain."""
     if not calls or not calls[-1].confirmed_us:
         return None
-    return calls[-1] if len(calls) == 1 or calls[-2].at_us < calls[-1].at_us - _CLOCK_ERROR_US else None
+    *earlier, last = calls
+    return last if all(call.latest_us < last.at_us - _CLOCK_ERROR_US for call in earlier) else None
 
 
 def _is_paused(last: _PauseCall, now_us: int) -> bool | None:
     """Return whether the jobs are paused after this call, or None if the pause ends at about this time."""
     if last.call.is_lifted or not last.call.for_ms:
         return not last.call.is_lifted
-    remaining_us = last.at_us + 1000 * last.call.for_ms - now_us
-    return None if abs(remaining_us) <= _CLOCK_ERROR_US else remaining_us > 0
+    began_us = now_us - 1000 * last.call.for_ms  # A pause that began at this time ends now.
+    if last.at_us - _CLOCK_ERROR_US <= began_us <= last.latest_us + _CLOCK_ERROR_US:
+        return None
+    return began_us < last.at_us

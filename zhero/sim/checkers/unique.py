@@ -2,7 +2,8 @@
 
 - A duplicate is answered with a job that has the same key.
 - Unless the rule is "replace", two jobs with the same key do not run at the same time.
-- With "replace" and "again", the arguments of the last accepted enqueue call for a key are not lost: a job runs with
+- With "replace" and "again", a job does not start with arguments that were replaced before it was assigned.
+- With these two rules, the arguments of the last accepted enqueue call for a key are not lost: a job runs with
   them, or with those of a call that was not answered before.
 
 `changes.py` checks that a merge does not undo a replacement.
@@ -21,6 +22,8 @@ from ..trace import InvariantViolation, format_value
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, UniqueGroup
 from .staleness import Staleness
+
+_REPLACING = ("replace", "again")
 
 
 class UniqueChecker:
@@ -57,15 +60,44 @@ class UniqueChecker:
             if existing not in jobs or jobs[existing].group is not group:
                 raise InvariantViolation("P7: a job was merged into a job with a different key", requested, existing)
 
-    def on_run_start(self, history: JobHistory, run: Run) -> None:
-        """Check that no other job with the same key is running.
+    def on_run_start(self, history: JobHistory, run: Run, at_us: int) -> None:
+        """Check that a unique job has its newest arguments, and that no other job with the same key is running.
 
         Raises:
-            InvariantViolation: A duplicate is running, and no fault explains this.
+            InvariantViolation: The arguments were replaced or a duplicate is running, and no fault explains this.
         """
         group = history.group
-        if group is None or group.rule.then == "replace":
+        if group is not None and group.rule.then in _REPLACING:
+            self._check_arguments(history, group, run, at_us)
+        if group is not None and group.rule.then != "replace":
+            self._check_no_duplicate_runs(history, group, run)
+
+    def _check_arguments(self, history: JobHistory, group: UniqueGroup, run: Run, at_us: int) -> None:
+        sources = [enqueue for enqueue in group.enqueues if enqueue.params == run.params]
+        if len(sources) != 1 or not sources[0].accepted_us or len(history.enqueues) > 1:
+            return  # A call that was resent or never answered may have been handled at any time.
+        source = sources[0]
+        newer = [
+            enqueue
+            for enqueue in group.enqueues
+            if enqueue.stored_as == run.job and source.accepted_us < enqueue.at_us
+            if 0 < enqueue.accepted_us < history.assigned_us
+        ]
+        if not newer:
             return
+        exemption = self._find_exemption(source.at_us, newer[-1].at_us, at_us)
+        if not exemption:
+            raise InvariantViolation(
+                f"P9: a job started with arguments that were replaced at {newer[-1].at_us / 1000:.0f} ms", run.job
+            )
+        count_exemption(self._coverage, "P9: a job started with replaced arguments", exemption)
+
+    def _find_exemption(self, older_us: int, newer_us: int, now_us: int) -> str:
+        """Name a reason why the arguments from `older_us` may have won over those from `newer_us`, or return ""."""
+        staleness, backups = self._staleness, self._histories.default_backups
+        return staleness.find_separation(older_us, now_us) or staleness.find_loss(newer_us, backups, now_us)
+
+    def _check_no_duplicate_runs(self, history: JobHistory, group: UniqueGroup, run: Run) -> None:
         for other in group.jobs.values():
             last = other.runs[-1] if other.runs and other is not history else None
             if last is None or last.ended_us or last.node.has_exited or last.node.observed.has_left:
@@ -98,7 +130,7 @@ class UniqueChecker:
             InvariantViolation: An accepted replacement was lost.
         """
         for group in self._histories.unique_groups.values():
-            if group.rule.then in ("replace", "again") and not any(map(is_waiting, group.jobs)):
+            if group.rule.then in _REPLACING and not any(map(is_waiting, group.jobs)):
                 self._check_group(group, now_us)
 
     def _check_group(self, group: UniqueGroup, now_us: int) -> None:
@@ -112,11 +144,7 @@ class UniqueChecker:
             return
         if any(job.cancel_requested_us and job.job in self._answered_with(group, allowed) for job in jobs):
             return
-        exemption = (
-            self._fault_history.find_partitioned_owners(newest.at_us - self._failover_us)
-            or self._staleness.find_separation(newest.at_us, now_us)
-            or self._staleness.find_loss(newest.at_us, self._histories.default_backups, now_us)
-        )
+        exemption = self._find_exemption(newest.at_us, newest.at_us, now_us)
         if not exemption:
             raise InvariantViolation(
                 f"P1: the newest arguments of a unique job, {format_value(newest.params)}, never ran", newest.stored_as

@@ -1,0 +1,98 @@
+"""Exemptions apply only where the simulator knows their cause, and the summary reports how often each was used."""
+
+from __future__ import annotations
+
+import pytest
+
+from zhero.core.engine import Engine
+from zhero.core.schema.journal import JournalContents
+from zhero.core.schema.requests import Accepted, Enqueue
+from zhero.sim.__main__ import main
+from zhero.sim.checkers.cluster import ClusterChecker
+from zhero.sim.checkers.copies import jobs_in_memory
+from zhero.sim.checkers.job_history import JobHistory
+from zhero.sim.coverage import count_exemption
+from zhero.sim.runner import SeedResult, SeedSummary
+from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import ENQUEUED_TASKS
+from zhero.sim.trace import InvariantViolation
+
+SECOND_US = 1_000_000
+
+
+def start_cluster(nodes: int, disks: DiskScenario | None = None) -> tuple[Simulation, ClusterChecker]:
+    """Start a cluster without load or faults, and wait until it is healthy."""
+    scenario = Scenario(nodes=nodes, hosts=nodes, profile="fast")
+    simulation = Simulation(0, generates_load=False, scenario=scenario, sim_tasks=ENQUEUED_TASKS, disks=disks or "none")
+    assert simulation.options.limits.backups == 1
+    assert simulation.cluster_checker is not None
+    simulation.start()
+    simulation.run_until(20 * SECOND_US)
+    return simulation, simulation.cluster_checker
+
+
+def enqueue_delayed(simulation: Simulation, checker: ClusterChecker) -> JobHistory:
+    """Enqueue a job that is due in 30 s, and wait until it is accepted."""
+    caller = simulation.local_caller
+    job = caller.ids().take()
+    ref = caller.call(Enqueue("quick", [(job, b"\x80")], delay_ms=30_000))
+    simulation.run_until(simulation.now_us + SECOND_US)
+    assert caller.answers[ref] == Accepted([job])
+    return checker.histories.jobs[job]
+
+
+@pytest.mark.parametrize("kills_holders", [True, False])
+def test_loss_is_exempt_only_if_every_copy_was_destroyed(kills_holders: bool) -> None:
+    simulation, checker = start_cluster(4)
+    history = enqueue_delayed(simulation, checker)
+    victims = [node for node in simulation.live_nodes if (history.job in jobs_in_memory(node)) is kills_holders]
+    assert len(victims) == 2
+    for node in victims:
+        node.exit(killed=True)
+    assert checker.loss_checker.may_be_lost(history) is kills_holders
+
+
+def test_job_in_a_journal_is_not_destroyed_although_the_engine_ignores_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation, checker = start_cluster(2, DiskScenario(levels=("power",)))
+    enqueue_delayed(simulation, checker)
+    restore = Engine.restore
+    monkeypatch.setattr(Engine, "restore", lambda engine, _, now_ms: restore(engine, JournalContents(), now_ms))
+    simulation.outages.inject_final_blackout()
+    with pytest.raises(InvariantViolation, match="is lost, although no fault destroyed its last copy"):
+        simulation.check_liveness()
+
+
+def test_two_owners_are_an_exemption_during_a_partition() -> None:
+    simulation, checker = start_cluster(2)
+    simulation.routes.cut("web-1", "web-2")
+    simulation.routes.cut("web-2", "web-1")
+    simulation.run_until(40 * SECOND_US)
+    assert checker.fault_history.owners_count() == 2
+    assert "partition" in checker.fault_history.find_partitioned_owners(simulation.now_us)
+    simulation.routes.heal_all()
+    simulation.run_until(90 * SECOND_US)
+    assert checker.fault_history.find_partitioned_owners(simulation.now_us - SECOND_US) == ""
+
+
+def test_two_owners_are_no_exemption_without_a_partition() -> None:
+    simulation, checker = start_cluster(3)
+    (owner,) = [node for node in simulation.live_nodes if node.engine.shards.delayed is not None]
+    owner.loop.pause(30_000)
+    simulation.run_until(45 * SECOND_US)
+    assert checker.fault_history.owners_count() == 2
+    assert checker.fault_history.find_partitioned_owners(20 * SECOND_US) == ""
+
+
+def test_summary_adds_up_the_uses_of_each_exemption() -> None:
+    summary = SeedSummary()
+    for seed in range(3):
+        result = SeedResult(seed)
+        count_exemption(result.coverage, "a job ran twice", "a node was killed")
+        summary.add(result)
+    assert "        3  a job ran twice (a node was killed)" in summary.format_lines()
+
+
+def test_replay_prints_the_exemptions(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--seed", "5", "--disks", "none"])
+    assert "exemptions used:" in capsys.readouterr().out

@@ -1,0 +1,163 @@
+"""The checkers of the optional features can fail: each reports a bug that is injected into its feature."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+
+from zhero.core.engine import Engine
+from zhero.core.jobs.lineage import Lineage
+from zhero.core.jobs.shard import Shard
+from zhero.core.schema.constraints import UniqueRule
+from zhero.core.schema.effects import Effect, Reply
+from zhero.core.schema.entries import CheckpointSaved, Due, Entry, Replaced, ScheduleStopped
+from zhero.core.schema.messages import AppendEntries, Frame
+from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
+from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.versions import NO_VERSION
+from zhero.sim.features import Feature
+from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import PERIODIC_TASKS
+from zhero.sim.trace import InvariantViolation
+
+from .test_cluster_checkers import Patch, wrap
+
+SEEDS_MAX = 30
+"""The number of seeds within which each bug must be detected."""
+
+CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
+
+
+def change_calls(change: Callable[[Call], Call | Answer]) -> Patch:
+    """Return a patch that alters local calls. If `change` returns an answer, the engine never sees the call."""
+
+    def call(original: Any, engine: Engine, ref: int, message: Call, now_ms: int, *, more: bool = False) -> Any:
+        changed = change(message)
+        if isinstance(changed, ActionResult):
+            return [Reply(ref, changed)]
+        return original(engine, ref, changed, now_ms, more=more)
+
+    return wrap(Engine, "call", call)
+
+
+def use_rule(task: str, rule: UniqueRule) -> Patch:
+    """Return a patch that deduplicates the jobs of a task by the wrong rule."""
+    return change_calls(
+        lambda call: replace(call, unique=rule) if isinstance(call, Enqueue) and call.task == task else call
+    )
+
+
+def change_replicated(change: Callable[[Shard, Entry], Entry]) -> Patch:
+    """Return a patch that alters the entries that backups receive, so that a takeover brings back older state."""
+
+    def receive(original: Any, engine: Engine, frame: Frame, now_ms: int, *, more: bool = False) -> Any:
+        reliable = [
+            replace(message, entries=[change(replica.shard, entry) for entry in message.entries])
+            if isinstance(message, AppendEntries) and (replica := engine.replicas.get(message.shard_id))
+            else message
+            for message in frame.reliable
+        ]
+        return original(engine, replace(frame, reliable=reliable), now_ms, more=more)
+
+    return wrap(Engine, "receive", receive)
+
+
+def skip_replicated(kind: type[Entry]) -> Patch:
+    """Return a patch that makes backups ignore one kind of entry."""
+    return change_replicated(lambda shard, entry: Due([]) if isinstance(entry, kind) else entry)
+
+
+def keep_old_arguments(shard: Shard, entry: Entry) -> Entry:
+    if isinstance(entry, Replaced) and (info := shard.info(entry.job)) is not None:
+        return replace(entry, params=info.params, version=NO_VERSION)
+    return entry
+
+
+def keep_old_periods(original: Any, engine: Engine, specs: list[TaskSpec], now_ms: int) -> list[Effect]:
+    periods = {sim_task.spec.name: sim_task.spec.frequency_ms for sim_task in PERIODIC_TASKS}
+    return original(engine, [replace(spec, frequency_ms=periods.get(spec.name, 0)) for spec in specs], now_ms)  # type: ignore[no-any-return]
+
+
+@dataclass(frozen=True)
+class Bug:
+    """A bug, the features in which it shows, and a part of the message that must report it."""
+
+    patch: Patch
+    features: tuple[Feature, ...]
+    message: str
+
+
+BUGS = {
+    "duplicates are not detected": Bug(
+        use_rule("sync", UniqueRule(("n",))), ("unique",), "started while its duplicate was running"
+    ),
+    "a replacement is dropped": Bug(
+        use_rule("index", UniqueRule(("text",), "keep")), ("unique",), "arguments that were replaced"
+    ),
+    "jobs with different keys are merged": Bug(
+        use_rule("sync", UniqueRule(("other",))), ("unique",), "merged into a job with a different key"
+    ),
+    "a checkpoint is confirmed but not stored": Bug(
+        change_calls(lambda call: ActionResult(True) if isinstance(call, SaveCheckpoint) else call),
+        ("checkpoints",),
+        "without the checkpoint that was confirmed",
+    ),
+    "a checkpoint is altered": Bug(
+        change_calls(lambda call: replace(call, state=b"\x01") if isinstance(call, SaveCheckpoint) else call),
+        ("checkpoints",),
+        "which it never saved",
+    ),
+    "a pause is ignored": Bug(
+        change_calls(lambda call: ActionResult(True) if isinstance(call, PauseJobs) and not call.is_lifted else call),
+        ("pauses",),
+        "assigned a job that was paused",
+    ),
+    "a resume is ignored": Bug(
+        change_calls(lambda call: ActionResult(True) if isinstance(call, PauseJobs) and call.is_lifted else call),
+        ("pauses",),
+        "applies a pause that is older",
+    ),
+    "a deploy keeps the old periods": Bug(wrap(Engine, "set_tasks", keep_old_periods), ("deploys",), "the period is"),
+    "a takeover undoes a replacement": Bug(
+        change_replicated(keep_old_arguments), ("unique", "absences"), "before a replacement"
+    ),
+    "a takeover undoes a checkpoint": Bug(
+        skip_replicated(CheckpointSaved), ("checkpoints", "absences"), "before a checkpoint"
+    ),
+    "a takeover restarts a stopped schedule": Bug(
+        skip_replicated(ScheduleStopped), ("absences",), "before a schedule change"
+    ),
+    "an old journal brings back finished jobs": Bug(
+        wrap(Lineage, "finished_among", lambda original, lineage, origins: []), ("absences",), "before a completion"
+    ),
+    "an old journal brings back cancelled jobs": Bug(
+        wrap(Lineage, "finished_among", lambda original, lineage, origins: []), ("absences",), "before a cancellation"
+    ),
+}
+
+
+def find_violation(seed: int, features: tuple[Feature, ...]) -> str:
+    """Run one seed without random faults, and return the message of its violation or an empty string."""
+    disks = DiskScenario() if "absences" in features else "none"
+    try:
+        Simulation(seed, scenario=CALM, disks=disks, features=features).run()
+    except InvariantViolation as violation:
+        return violation.message
+    return ""
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_bug_in_a_feature_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug = BUGS[name]
+    bug.patch(monkeypatch)
+    monkeypatch.setattr(InvariantViolation, "attach_trace", lambda violation, steps: None)  # It takes seconds.
+    messages: list[str] = []
+    for seed in range(SEEDS_MAX):
+        messages.append(find_violation(seed, bug.features))
+        if bug.message in messages[-1]:
+            return
+    pytest.fail(f"{SEEDS_MAX} seeds did not detect the bug: {set(messages)}")

@@ -1,0 +1,50 @@
+"""Each seed draws its own features, and the command line can restrict them."""
+
+from __future__ import annotations
+
+import pytest
+
+from zhero.sim.__main__ import main
+from zhero.sim.faults.absences import ABSENCES_MS
+from zhero.sim.features import ALL_FEATURES
+from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
+
+
+def test_seeds_use_every_feature_without_a_flag() -> None:
+    drawn = [Simulation(seed).features for seed in range(200)]
+    assert {feature for features in drawn for feature in features} == set(ALL_FEATURES)
+    assert () in drawn
+
+
+def test_features_do_not_change_the_cluster_or_the_faults_of_a_seed() -> None:
+    for seed in range(20):
+        plain, full = Simulation(seed, features=()), Simulation(seed, features=ALL_FEATURES)
+        assert (plain.scenario, plain.options, plain.disks) == (full.scenario, full.options, full.disks)
+
+
+def test_required_feature_is_added_to_the_drawn_features() -> None:
+    for seed in range(20):
+        drawn, extended = Simulation(seed), Simulation(seed, required_features=("cron",))
+        assert drawn.scenario.idle or set(extended.features) == {*drawn.features, "cron"}
+
+
+def test_command_line_uses_exactly_the_given_features(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--seed", "5", "--disks", "none", "--features", "unique,cron"])
+    assert "features: cron,unique\n" in capsys.readouterr().out
+
+
+def test_command_line_refuses_an_unknown_feature(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["--seed", "5", "--features", "uniq"])
+    assert "unknown feature 'uniq'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_node_returns_after_hours_to_a_cluster_of_new_nodes(seed: int) -> None:
+    scenario = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
+    simulation = Simulation(seed, scenario=scenario, disks=DiskScenario(), features=("unique", "absences"))
+    coverage = simulation.run()
+    assert coverage["node replaced during an absence"] == 2
+    assert coverage["node returned after hours"] == 1
+    assert simulation.now_us > 1000 * min(ABSENCES_MS)
