@@ -35,6 +35,7 @@ SLOW_FILES = {
         "test_members.py",
         "test_peers_bench.py",
         "test_resource_exhaustion.py",
+        "test_runtime_schedules_upgrade.py",
         "test_security.py",
         "test_sensitive.py",
         "test_versions.py",

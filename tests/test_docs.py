@@ -227,11 +227,11 @@ UNLISTED_BOUNDS = {
     "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",
     "runtime.network.connection._BATCH_MAX_COUNT",
     "tasks.job.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
-    "tasks.schedule_api.BUSY_POLL_MAX_COUNT",
+    "tasks.schedule_requests.RETRY_MAX_COUNT",
     # thresholds at which internal indexes are pruned
     "core.jobs.queue.STALE_MAX_COUNT",
     "core.jobs.result_store.STALE_MAX_COUNT",
-    "core.jobs.store.STALE_KEYS_MAX_COUNT",
+    "core.jobs.schedule_index.STALE_KEYS_MAX_COUNT",
     # the amount of detail in error messages and views
     "codec.annotations._SHOWN_CHOICES_MAX_COUNT",
     "codec.models._SHOWN_ERRORS_MAX_COUNT",

@@ -54,7 +54,7 @@ from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.running_nodes import running_nodes
-from .tasks.schedules import RuntimeSchedule
+from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
 from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
@@ -721,9 +721,5 @@ async def run_flow(flow: str) -> None:
     retries=10**9,  # an error must not end the schedule
 )
 async def run_plan(api: Node, order: dict[str, Any]) -> None:
-    """Process one due time of a schedule that was created with `node.plan`.
-
-    Enqueue a job of the scheduled task, and store the schedule's next due time.
-    """
-    running = RUNNING.get()
-    await api.follow_plan(RuntimeSchedule.from_params({"order": order}), running.run.job)
+    """Enqueue the job for one run of a schedule that was created with `node.plan`."""
+    await run_schedule_job(api, RUNNING.get().run)

@@ -26,14 +26,14 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
+from .codec.schedules import decode_request
+from .core.schema.schedule_records import ScheduleRecord
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import Status
 from .errors import Signal
 from .runtime.cron import split_zone
 from .runtime.execution.context import RUNNING, Context, RunningJob, current
-from .runtime.execution.results import decode_params
 from .tasks.middleware import EnqueueContext, Middleware
-from .tasks.schedules import RuntimeSchedule
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
 from .views.redaction import Redactor
 
@@ -82,7 +82,8 @@ class Sentry(Middleware):
             context.add_baggage(sentry_sdk.get_baggage() or "")
             if self._monitors and (schedule := _running_schedule()) is not None:
                 # The job of a runtime schedule is an ordinary job, so its worker cannot look the schedule up.
-                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(schedule.name, schedule.cron, schedule.every_ms))
+                timing = schedule.definition.timing
+                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(schedule.name, timing.cron, timing.every_ms))
                 context.optional.add(_MONITOR_HEADER)
             yield
 
@@ -288,13 +289,13 @@ def _check_in(monitor: Mapping[str, object], running: RunningJob) -> Generator[N
         _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 
-def _running_schedule() -> RuntimeSchedule | None:
+def _running_schedule() -> ScheduleRecord | None:
     """If the current job is the internal job of a `node.plan` schedule, return that schedule. Otherwise return None."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
-    params = decode_params(running.run.params)
-    return RuntimeSchedule.from_params(params) if isinstance(params, dict) else None
+    request = decode_request(running.run.params)
+    return None if request is None else request.record
 
 
 def _monitor_of(job: Context) -> dict[str, object] | None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -106,6 +107,118 @@ async def test_run_count_resets_only_when_the_schedule_changes(node: TestNode) -
     assert len(ran) == 2 + 4
 
 
+async def test_repeated_call_keeps_the_timer_and_the_pause(node: TestNode) -> None:
+    first = await node.plan("daily", sync, {"customer": 7}, frequency=DAY, until=30 * DAY)
+    await node.advance(timedelta(hours=20))
+    assert await node.plan("daily", sync, {"customer": 7}, frequency=DAY, until=30 * DAY) == first
+    await first.pause()
+    assert (await node.plan("daily", sync, {"customer": 7}, frequency=DAY, until=30 * DAY)).paused
+    assert (await node.plan("daily", sync, {"customer": 7}, cron="@hourly")).paused
+
+
+async def test_new_arguments_keep_the_timer(node: TestNode) -> None:
+    for customer in range(4):
+        await node.plan("daily", sync, {"customer": customer}, frequency=DAY)
+        await node.advance(timedelta(hours=20))
+    assert [customer for customer, _ in ran] == [1, 2, 3]
+
+
+async def test_ended_schedule_starts_again_only_after_removal(node: TestNode) -> None:
+    for customer in range(3):
+        plan = await node.plan("twice", sync, {"customer": customer}, cron="0 9 * * *", times=2)
+        await node.advance(7 * DAY)
+    assert (len(ran), plan.ended, plan.next_at) == (2, True, None)
+    assert (await node.all_jobs(), await node.queue_length("delayed")) == ({}, 0)
+    with pytest.raises(JobNotFound):
+        await plan.resume()
+    await plan.remove()
+    await node.plan("twice", sync, {"customer": 7}, cron="0 9 * * *", times=2)
+    await node.advance(7 * DAY)
+    assert len(ran) == 4
+
+
+@pytest.mark.parametrize("until", [NEW_YEAR - DAY, DAY])
+async def test_schedule_that_is_never_due_draws_a_warning(
+    node: TestNode, until: datetime | timedelta, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert (await node.plan("sale", sync, {"customer": 7}, cron="0 0 15 * *", until=until)).ended
+    assert "schedule will never run name='sale'" in caplog.text
+    assert await node.plans() == []
+
+
+async def test_longer_duration_extends_the_schedule(node: TestNode) -> None:
+    await node.plan("trial", sync, {"customer": 7}, cron="0 9 * * *", until=3 * DAY)
+    await node.plan("trial", sync, {"customer": 7}, cron="0 9 * * *", until=30 * DAY)
+    await node.advance(40 * DAY)
+    assert len(ran) == 30
+
+
+async def test_first_run_after_the_end_time_does_not_start(node: TestNode) -> None:
+    await node.plan("weekly", sync, {"customer": 7}, frequency=7 * DAY, until=2 * DAY)
+    await node.advance(30 * DAY)
+    assert ran == []
+
+
+async def test_run_that_is_due_at_the_end_time_starts(node: TestNode) -> None:
+    await node.plan("once", sync, {"customer": 7}, cron="0 9 * * *", tz=BERLIN, until=NEW_YEAR + timedelta(hours=9))
+    await node.advance(2 * DAY)
+    assert len(ran) == 1
+
+
+async def test_schedule_passes_job_options_on_or_warns(caplog: pytest.LogCaptureFixture) -> None:
+    async with TestNode([sync], now=NEW_YEAR) as node:
+        await node.pause(sync)
+        plan = await node.plan("urgent", sync.options(priority=50, run_in=5), {"customer": 7}, cron="@daily")
+        await plan.run_now()
+        await node.advance(DAY)
+        assert [job.priority for job in (await node.all_jobs("sync")).values()] == [50, 50]
+    assert "schedule ignores job options name='urgent' options=run_in" in caplog.text
+
+
+async def test_scheduled_job_passes_through_the_enqueue_middleware() -> None:
+    class Tag(zhero.Middleware):
+        @contextmanager
+        def enqueue(self, context: zhero.EnqueueContext) -> Generator[None]:
+            context.headers["tag"] = f"{context.task} {context.job_ids[0]}"
+            yield
+
+    seen: list[dict[str, str]] = []
+
+    @zhero.task
+    async def tagged() -> None:
+        seen.append(zhero.current().headers)
+
+    async with TestNode([tagged], now=NEW_YEAR, middleware=[Tag()]) as node:
+        await node.plan("daily", tagged, cron="0 9 * * *")
+        await node.advance(DAY)
+    assert seen == [{"tag": "tagged daily 2026-01-01T09:00+00:00"}]
+
+
+async def test_schedule_waits_and_is_reported_while_its_task_is_missing(
+    node: TestNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    await node.plan("hourly", sync, {"customer": 7}, cron="30 * * * *")
+    node.set_tasks([])
+    await node.advance(timedelta(hours=2))
+    assert (await node.status()).missing == ("sync",)
+    assert caplog.text.count("task missing task=sync") == 1
+    node.set_tasks([sync])
+    await node.advance(1)
+    assert ran == [(7, "hourly 2026-01-01T00:30+00:00")]
+    assert (await node.status()).missing == ()
+
+
+async def test_schedule_of_a_periodic_task_is_reported(node: TestNode, caplog: pytest.LogCaptureFixture) -> None:
+    @zhero.task(cron="0 0 1 7 *")
+    async def yearly() -> None: ...
+
+    node.set_tasks([yearly])
+    await node.plan("extra", yearly, cron="30 * * * *")
+    assert "schedule cannot run name='extra' task=yearly" in caplog.text
+    assert await node.advance(timedelta(hours=1)) == []
+    assert "schedule 'extra': the task has its own `frequency` or `cron`" in caplog.text
+
+
 async def test_schedule_can_be_paused_resumed_run_and_removed(node: TestNode) -> None:
     plan = await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
     await plan.pause()
@@ -159,8 +272,8 @@ async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node
         ({"cron": "@daily", "frequency": 1000}, ParamsInvalid, "either `cron` or `frequency`"),
         ({}, ParamsInvalid, "either `cron` or `frequency`"),
         ({"cron": "@daily", "times": 0}, ParamsInvalid, "times=0"),
-        ({"cron": "@daily", "until": NEW_YEAR}, ParamsInvalid, "already passed"),
-        ({"cron": "0 0 15 * *", "until": DAY}, ParamsInvalid, "never due before"),
+        ({"cron": "@daily", "until": NEW_YEAR.timestamp() + 3600}, ParamsInvalid, "until=.*seconds"),
+        ({"cron": "@daily", "until": timedelta(0)}, ParamsInvalid, "already passed"),
         ({"task": "call_api", "params": {"token": "s3cret"}, "cron": "@daily"}, ParamsInvalid, "token is sensitive"),
         ({"name": "", "cron": "@daily"}, ParamsInvalid, "name=''"),
     ],

@@ -18,6 +18,7 @@ from random import Random
 from typing import TypeVar
 
 from zhero.codec.matching import read_param, unique_key
+from zhero.codec.schedules import SCHEDULES
 from zhero.codec.splicing import VALUES
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
@@ -109,6 +110,7 @@ class Peer:
             read_param=read_param,
             key_of=unique_key,
             values=VALUES,
+            schedules=SCHEDULES,
         )
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}

@@ -42,6 +42,7 @@ from .replication.roles import Role
 from .schema.effects import Outbox
 from .schema.events import Rejoined
 from .schema.members import Incarnation, MemberInfo
+from .schema.schedule_records import ScheduleCodec
 
 
 class Components:
@@ -61,6 +62,7 @@ class Components:
         read_param: ReadParam,
         key_of: KeyOf,
         values: ValueCodec,
+        schedules: ScheduleCodec,
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
@@ -95,7 +97,13 @@ class Components:
         self.starts = StartGate(outbox, self.replicas.is_acked)
         self.assignments = Assignments(member_list, majority, outbox, shards, self.starts)
         self.scheduler = Scheduler(
-            shards, member_list.specs, outbox, self.assignments.last_occurrences, calendar, member_list.pauses.tasks
+            shards,
+            member_list.specs,
+            outbox,
+            self.assignments.last_occurrences,
+            calendar,
+            member_list.pauses.tasks,
+            schedules,
         )
         self.dispatcher = Dispatcher(
             member_list, shards, majority, self.assignments, outbox, self.replication.flush, read_param

@@ -57,6 +57,7 @@ from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult
 from .schema.messages import Frame
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
+from .schema.schedule_records import NO_SCHEDULE_CODEC, ScheduleCodec
 from .schema.timestamps import earliest
 from .schema.validation import misbehavior_event
 from .schema.values import Progress, RunReport, TaskSpec
@@ -84,6 +85,7 @@ class Engine:
         read_param: ReadParam = read_no_param,
         key_of: KeyOf = key_of_bytes,
         values: ValueCodec = NO_VALUE_CODEC,
+        schedules: ScheduleCodec = NO_SCHEDULE_CODEC,
     ) -> None:
         """Create the engine.
 
@@ -96,6 +98,7 @@ class Engine:
             read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
             key_of: Computes the deduplication key of a job.
             values: Passes the results of workflow steps to later steps.
+            schedules: Reads and writes the records of runtime schedules.
         """
         self.limits = limits
         components = self._components = Components(
@@ -110,6 +113,7 @@ class Engine:
             read_param=read_param,
             key_of=key_of,
             values=values,
+            schedules=schedules,
         )
         self._router = MessageRouter(components, limits)
         self._pending_work = components.outbox.pending_work

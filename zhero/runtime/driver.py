@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from ..cluster.cluster import Cluster
 from ..cluster.identity import new_id
 from ..codec.matching import matches, read_param, unique_key
+from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
@@ -225,6 +226,7 @@ class Driver:
             read_param=read_param,
             key_of=unique_key,
             values=VALUES,
+            schedules=SCHEDULES,
         )
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)

@@ -12,7 +12,7 @@ ALWAYS_TRUE = (
     r"^event loop (blocked|resumed) ",
     r"^! node stalled duration=",
     r"^! journal writes are delayed",
-    r"^! scheduled run skipped id='plan .* has not finished",
+    r"^! scheduled run skipped .* the previous job .*has not finished",
     # The first and the last node have no backup, and the name of a service has no address before its first pod.
     r"^! jobs under-replicated jobs=",
     r"^! seed \S+ does not resolve",

@@ -98,9 +98,7 @@ class Calls:
             member_list, limits, outbox, lambda: ownership.owner, self._try_locally, self._has_job, replies.send
         )
         jobs = self.jobs = JobCalls(member_list, shards, scheduler, waiters, routing, replies, limits, outbox, stop)
-        enqueues = EnqueueCalls(
-            member_list, shards, ownership, scheduler, admission, waiters, jobs, routing, replies, limits
-        )
+        enqueues = EnqueueCalls(member_list, shards, ownership, scheduler, admission, waiters, routing, replies, limits)
         schedules = ScheduleCalls(member_list, shards, scheduler, routing, replies)
         cluster = self._cluster = ClusterCalls(
             member_list,

@@ -16,16 +16,14 @@ from ..limits import Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
-from ..schema.entries import CancelRequested
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
-from ..schema.values import JobState
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .flows import total_params_bytes
-from .job_calls import JobCalls
 from .replies import Replies
 from .routing import Routing
+from .runtime_schedule_calls import RuntimeScheduleCalls
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
@@ -42,7 +40,6 @@ class EnqueueCalls:
         scheduler: Scheduler,
         admission: Admission,
         waiters: Waiters,
-        job_calls: JobCalls,
         routing: Routing,
         replies: Replies,
         limits: Limits,
@@ -53,7 +50,7 @@ class EnqueueCalls:
         self._scheduler = scheduler
         self._admission = admission
         self._waiters = waiters
-        self._job_calls = job_calls
+        self._runtime_schedules = RuntimeScheduleCalls(scheduler.runtime, admission, replies)
         self._routing = routing
         self._replies = replies
         self._limits = limits
@@ -123,27 +120,12 @@ class EnqueueCalls:
             else:
                 self._replies.send(caller, answer)
         elif call.replaces:
-            self._replace_schedule_job(log, caller, call, now_ms)
+            self._runtime_schedules.handle(log, caller, call, now_ms)
         else:
             self._put(log, caller, call, now_ms)
 
-    def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Enqueue the next job of a user-created schedule, and cancel the schedule's previous job."""
-        previous, (job, _) = log.shard.find_schedule_job(call.key), call.jobs[0]
-        # Normally each job of the schedule enqueues the next job while it runs (`call.follows` is the running job).
-        # Refuse the call if the running job was replaced or cancelled in the meantime.
-        if (call.follows and previous not in (call.follows, job)) or (
-            previous is not None and previous == call.follows and log.shard.records[previous].cancel_requested
-        ):
-            self._replies.send(caller, Refused(Refusal.ALREADY_QUEUED, call.key))
-        elif self._put(log, caller, call, now_ms) and previous is not None:
-            if call.follows and log.shard.state(previous) in (JobState.ASSIGNED, JobState.RUNNING):
-                log.append(CancelRequested(previous))  # The job is about to finish, and must not start again.
-            else:
-                self._job_calls.cancel_now(log, previous, now_ms)
-
-    def _put(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> bool:
-        """Append the jobs of an enqueue call to the log, and answer the caller. Return whether any job was added."""
+    def _put(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
+        """Append the jobs of an enqueue call to the log, and answer the caller."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
@@ -154,7 +136,6 @@ class EnqueueCalls:
             self._replies.accept(log, caller, answer, backups, now_ms)
         else:
             self._replies.send(caller, answer)
-        return count > 0
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
         """Handle an enqueue call for a periodic task by starting the task's schedule.

@@ -120,10 +120,10 @@ class Inspection:
                 info = _finished_info(job, task, key, finished_in)
             if info is not None:
                 found[job] = info
-        for shard in shards:
-            schedule_job = shard.find_schedule_job(key)
-            if schedule_job is not None and (info := shard.info(schedule_job)) is not None:
-                found[schedule_job] = info
+        for shard in self._all_shards():
+            for row in shard.runtime_schedules.active_rows(key):
+                if (info := shard.info(row)) is not None:
+                    found[row] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
     def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int) -> Pages:
@@ -150,6 +150,7 @@ class Inspection:
             for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
             queues[Queue.DELAYED.value] -= len(shard.steps.completed)  # Completed workflow steps count as finished.
+            queues[Queue.DELAYED.value] -= len(shard.runtime_schedules.inactive_rows())
         queues[Queue.DELAYED.value] += upcoming_count
         return JobCounts(queues)
 
@@ -211,6 +212,7 @@ class Inspection:
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
             - shard.finished_step_count()
+            - len(shard.runtime_schedules.inactive_rows())
             for shard in unreplicated
         )
 
@@ -223,11 +225,12 @@ class Inspection:
         return stays_longer and backup[1].acked_index >= 0
 
     def missing(self) -> dict[str, int]:
-        """Return the number of ready jobs for each task that no member defines."""
+        """Return the number of ready jobs and due runtime schedules for each task that no member defines."""
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
-            for (task, _), count in log.shard.waiting_work().items():
+            waiting = [(task, count) for (task, _), count in log.shard.waiting_work().items()]
+            for task, count in (*waiting, *[(task, 1) for task in log.shard.runtime_schedules.blocked.values()]):
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
         return missing

@@ -83,7 +83,10 @@ class JobCalls:
             self.route(caller, call, now_ms)
 
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
-        """Cancel a job whose primary is this node. If the job is the next run of a schedule, skip that run."""
+        """Cancel a job whose primary is this node. If the job is the next run of a schedule, skip that run.
+
+        Cancelling the row of a runtime schedule removes the schedule.
+        """
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
@@ -93,6 +96,8 @@ class JobCalls:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
+        elif self._scheduler.runtime.remove_by_row(log, job, now_ms):
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))
         elif self.cancel_now(log, job, now_ms):

@@ -15,6 +15,7 @@ from ..jobs.store import has_text
 from ..schema.effects import Caller
 from ..schema.ids import JobId
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
+from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SCAN_COUNT = 2_000
@@ -77,7 +78,9 @@ def list_pages(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo],
         upcoming: The next scheduled run of each periodic task. These runs are listed as jobs too.
         page_bytes: The approximate maximum size of a page.
     """
-    if call.limit:
+    if call == ListJobs(SCHEDULE_TASK):
+        yield from _list_schedules(shards, page_bytes)
+    elif call.limit:
         yield from _list_first(call, shards, upcoming, page_bytes)
     else:
         yield from _list_all(call, shards, upcoming, page_bytes)
@@ -95,6 +98,23 @@ def paginate(jobs: Sequence[JobInfo], page_bytes: int) -> Iterator[tuple[list[Jo
         page.append(info)
         size += info_size
     yield page, False
+
+
+def _list_schedules(shards: Sequence[Shard], page_bytes: int) -> Pages:
+    """Yield pages with the rows of the runtime schedules that have neither ended nor been removed."""
+    page: list[JobInfo] = []
+    total = size = 0
+    for shard in shards:
+        # Iterate over names and not over job ids, because a schedule that advances between two pages gets a new row.
+        for name in shard.runtime_schedules.names():
+            rows = [info for row in shard.runtime_schedules.active_rows(name) if (info := shard.info(row)) is not None]
+            page += rows
+            total += len(rows)
+            size += sum(map(estimate_job_bytes, rows))
+            if size >= page_bytes:
+                yield JobList(page, 0), True
+                page, size = [], 0
+    yield JobList(page, total), False
 
 
 def _list_all(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
@@ -181,5 +201,7 @@ def _states_of(queue: str) -> list[JobState]:
 def _candidate_jobs(call: ListJobs, shard: Shard) -> list[JobId]:
     has_queue_filter = call.queue and not call.dead
     jobs = shard.in_states(_states_of(call.queue)) if has_queue_filter else shard.all_jobs(dead=call.dead)
+    if inactive := shard.runtime_schedules.inactive_rows():
+        jobs = [job for job in jobs if job not in inactive]
     completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
     return [job for job in jobs if job not in completed] if completed else jobs

@@ -8,18 +8,12 @@ Only the elected leader evaluates cron expressions. Replicas and journals store 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from hashlib import blake2b
 
 from ...errors import TaskInvalid
+from ..jobs.schedule_rules import NextCronTime as NextCronTime
+from ..jobs.schedule_rules import latest_cron_time
 from ..schema.values import TaskSpec
-
-NextCronTime = Callable[[str, int], int | None]
-"""A function that returns the first time after a given time that matches a cron expression, or None.
-
-The expression includes its time zone, and times are milliseconds since the epoch. The function raises `TaskInvalid`,
-naming what is missing, if this process cannot evaluate the expression.
-"""
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
 """The largest backward jump of the wall clock that cron schedules tolerate.
@@ -86,26 +80,14 @@ class Calendar:
     def latest_due(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> int | None:
         """Return the time of a cron task's most recent run that is already due.
 
-        Only runs after `done_until_ms` count. Return None if there is no such run. A binary search evaluates the cron
-        expression about 40 times, even if `done_until_ms` is very old.
+        Only runs after `done_until_ms` count. Return None if there is no such run.
         """
         wall_now_ms = self.wall_ms(now_ms)
         first = self.next_time(spec, done_until_ms)
         if first is None or self.due_wall_ms(spec, first) > wall_now_ms:
             return None
         # Times up to this bound are due, whatever their jitter.
-        latest, upper_bound = (
-            first,
-            wall_now_ms - spec.jitter_ms,
-        )
-        while latest < upper_bound:
-            middle = (latest + upper_bound) // 2
-            found = self._next_cron_time(spec.cron, middle)
-            if found is None or found > wall_now_ms - spec.jitter_ms:
-                upper_bound = middle
-            else:
-                latest = found
-        return latest
+        return latest_cron_time(spec.cron, first, wall_now_ms - spec.jitter_ms, self._next_cron_time)
 
 
 def _jitter_ms(max_ms: int, task: str, time_ms: int) -> int:

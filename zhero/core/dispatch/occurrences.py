@@ -1,4 +1,4 @@
-"""Removal of outdated runs of periodic tasks.
+"""Removal of scheduled runs that a later run has made obsolete.
 
 During a network partition, each group of nodes schedules its own runs of a periodic task. When the partition heals, the
 schedule that has reached the later run is kept. An earlier run from the other group is removed if it has not started.
@@ -10,9 +10,11 @@ from collections.abc import Sequence
 
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Moved
+from ..schema.entries import Adopted, DeadLettered, Moved
 from ..schema.ids import JobId
-from ..schema.values import JobState
+from ..schema.values import JobState, Status
+
+_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
@@ -35,6 +37,23 @@ def is_unstarted(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is ready in this shard and has never been started."""
     record = shard.records.get(job)
     return shard.state(job) is JobState.READY and (record is None or not record.attempt)
+
+
+def is_awaiting_retry(shard: Shard, job: JobId) -> bool:
+    """Return whether the last attempt of `job` has failed, and the job is waiting for the time of its retry."""
+    record = shard.peek_record(job)
+    if record is None or record.state is not JobState.DELAYED or record.outcome is None:
+        return False
+    return record.tries > 0 and record.outcome.status in _FAILURES
+
+
+def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
+    """Make a job that is waiting for a retry a dead letter, with the error of its last attempt."""
+    record = log.shard.record_of(job)
+    assert record.outcome is not None
+    # Only an assigned job can become a dead letter, so the primary first assigns the failed attempt to itself.
+    log.append(Adopted([job], [record.attempt], log.primary))
+    log.append(DeadLettered(job, record.outcome, now_ms))
 
 
 def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:

@@ -13,7 +13,7 @@ the same job.
 - A changed period applies immediately, counted from the end of the last run.
 - A schedule is inactive while no member defines its task as periodic.
 
-`cron_scheduler.py` handles tasks with a cron expression.
+`cron_scheduler.py` handles tasks with a cron expression, and `runtime_scheduler.py` handles runtime schedules.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ from ..schema.ids import NO_JOB, JobId, occurrence_id
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import FinishedJob, ScheduleState
 from ..schema.requests import ScheduleInfo
+from ..schema.schedule_records import NO_SCHEDULE_CODEC, ScheduleCodec
 from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .calendar import NextCronTime, no_cron_times
 from .cron_scheduler import CronScheduler
+from .runtime_scheduler import SCHEDULES_PER_ITERATION, RuntimeScheduler
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
@@ -51,6 +53,7 @@ class Scheduler:
 
     Attributes:
         skipped: The job ids of scheduled runs that were skipped. The engine reads and clears this list.
+        runtime: The scheduler of runtime schedules.
     """
 
     def __init__(
@@ -61,6 +64,7 @@ class Scheduler:
         last_occurrences: Mapping[str, int],
         next_cron_time: NextCronTime = no_cron_times,
         paused: Container[str] = (),
+        codec: ScheduleCodec = NO_SCHEDULE_CODEC,
     ) -> None:
         self._paused = paused
         self._shards = shards
@@ -77,12 +81,21 @@ class Scheduler:
             self.skipped,
             next_cron_time,
         )
+        self.runtime = RuntimeScheduler(
+            specs, paused, outbox, codec, next_cron_time, lambda now_ms: now_ms + self._cron.wall_offset_ms
+        )
+
+    @property
+    def _owned_log(self) -> ShardLog | None:
+        """The log of the delayed shard, or None unless this node is acting as the elected leader."""
+        log = self._shards.delayed
+        return log if log is not None and log.role is Role.SERVING else None
 
     @property
     def _schedules(self) -> dict[str, ScheduleState]:
         """The schedules of the periodic tasks, by task name. Empty unless this node is acting as the elected leader."""
-        log = self._shards.delayed
-        return {} if log is None or log.role is not Role.SERVING else log.shard.schedules
+        log = self._owned_log
+        return {} if log is None else log.shard.schedules
 
     @property
     def _log(self) -> ShardLog:
@@ -104,6 +117,7 @@ class Scheduler:
         """
         schedules = self._schedules
         self._log.shard.schedule_table.has_imports = False
+        self._log.shard.runtime_schedules.recheck_blocked()
         for spec in self._specs.values():
             schedule = schedules.get(spec.name)
             old = old_specs.get(spec.name)
@@ -137,9 +151,12 @@ class Scheduler:
 
     def process_pending(self, now_ms: int) -> None:
         """Apply the current task definitions to the schedules that this node has received from another leader."""
-        log = self._shards.delayed
-        if log is not None and log.role is Role.SERVING and log.shard.schedule_table.has_imports:
+        log = self._owned_log
+        if log is None:
+            return
+        if log.shard.schedule_table.has_imports:
             self.handle_tasks_changed(self._specs, now_ms)
+        self.runtime.check_rows(log, now_ms)
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._specs.get(task)
@@ -225,6 +242,8 @@ class Scheduler:
         `wall_offset_ms` is the new wall clock time minus the engine clock time.
         """
         self._cron.wall_offset_ms = wall_offset_ms
+        if self._shards.delayed is not None:
+            self._shards.delayed.shard.runtime_schedules.recheck_all()
         for schedule in list(self._schedules.values()):
             spec = self._specs.get(schedule.task)
             if spec is not None and spec.cron and schedule.is_waiting:
@@ -238,13 +257,26 @@ class Scheduler:
         If `run_schedules` is true, also enqueue the runs of periodic tasks that are due.
         """
         for log in self._shards:
-            due = [] if log.role is not Role.SERVING else log.shard.take_due(now_ms, DUE_MAX_COUNT)
+            due = [] if log.role is not Role.SERVING else self._take_due(log, now_ms, run_schedules=run_schedules)
             if due:
                 log.append(Due(due))
         if run_schedules:
             for schedule in self._waiting_schedules():
                 if schedule.due_at_ms <= now_ms:
                     self._advance(schedule, now_ms)
+
+    def _take_due(self, log: ShardLog, now_ms: int, *, run_schedules: bool) -> list[JobId]:
+        """Advance the runtime schedules that are due, and return the delayed jobs that are due."""
+        shard, due, names = log.shard, dict[JobId, None](), dict[str, None]()
+        while len(due) < DUE_MAX_COUNT and len(names) < SCHEDULES_PER_ITERATION:
+            jobs = shard.take_due(now_ms, min(SCHEDULES_PER_ITERATION, DUE_MAX_COUNT - len(due)))
+            if not jobs:
+                break
+            due.update(dict.fromkeys(jobs))
+            names.update(dict.fromkeys(filter(None, map(shard.runtime_schedules.name_of, jobs))))
+        for name in names:
+            self.runtime.handle_due(log, name, now_ms, may_run=run_schedules)
+        return [job for job in due if shard.state(job) is JobState.DELAYED] if names else list(due)
 
     def _advance(self, schedule: ScheduleState, now_ms: int) -> None:
         spec = self._specs[schedule.task]
@@ -262,6 +294,8 @@ class Scheduler:
         self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
+        if (owned := self._owned_log) is not None and owned.shard.runtime_schedules.unchecked:
+            return 0
         due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if log.role is Role.SERVING])
         if not run_schedules:
             return due_at_ms
@@ -280,6 +314,7 @@ class Scheduler:
 
         Call this when a paused task may have been resumed.
         """
+        self._log.shard.runtime_schedules.recheck_blocked()
         for schedule in self._waiting_schedules():
             task, spec = schedule.task, self._specs[schedule.task]
             if schedule.due_at_ms > now_ms:

@@ -523,7 +523,7 @@ class JobQueue(JobStore):
         self._state_counts[record.state] += 1
         self.bytes += record.size
         if record.header.task == SCHEDULE_TASK:
-            self._index_schedule_job(record)
+            self.runtime_schedules.add(record)
         self.unique.add(record)
         self.steps.update(record)
         if record.worker is not None:

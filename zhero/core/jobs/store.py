@@ -39,15 +39,11 @@ from .limiter import Limiter
 from .limiter_states import LimiterStates
 from .lineage import Lineage
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
+from .schedule_index import ScheduleIndex
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .unique import UniqueJobs
 
-STALE_KEYS_MAX_COUNT = 1000
-"""The threshold for removing finished jobs from the index that maps schedule keys to jobs.
-
-The index is cleaned up when its size exceeds this number plus twice the number of job records.
-"""
 TIMESTAMP_MASK = (1 << 48) - 1
 """The bit mask for a six-byte timestamp. Queued jobs are stored as bytes that contain such timestamps."""
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
@@ -97,7 +93,7 @@ class JobStore:
         self.unique = UniqueJobs(self._records)
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.steps = StepIndex()
-        self._schedule_jobs: dict[str, JobId] = {}  # key -> its latest `SCHEDULE_TASK` job, which may have finished
+        self.runtime_schedules = ScheduleIndex(self._records)
         self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -120,19 +116,6 @@ class JobStore:
             self.in_flight_batches.clear()
             self.in_flight_jobs.clear()
         return self._records
-
-    def find_schedule_job(self, key: str) -> JobId | None:
-        """Return the unfinished job that represents a schedule created at runtime, or None.
-
-        `key` is the name that the user gave to the schedule.
-        """
-        job = self._schedule_jobs.get(key)
-        return job if job is not None and job in self._records else None
-
-    def _index_schedule_job(self, record: JobRecord) -> None:
-        self._schedule_jobs[record.header.key] = record.job
-        if len(self._schedule_jobs) > STALE_KEYS_MAX_COUNT + 2 * len(self._records):
-            self._schedule_jobs = {key: job for key, job in self._schedule_jobs.items() if job in self._records}
 
     def peek_records(self) -> dict[JobId, JobRecord]:
         """Return a new dict of the job records by job id, without changing the store.

@@ -56,9 +56,8 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces: Whether to cancel the existing job that has the same `key`, and replace it with the new job. Only for
-            jobs of `SCHEDULE_TASK`.
-        follows: A condition for `replaces`. If set, the existing job is replaced only if it has this id.
+        replaces: Whether the call is a request about the runtime schedule named `key` (see `codec/schedules.py`).
+        follows: A condition for `replaces`: zhero 0.2.0 replaces the schedule's row only if the row has this id.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -78,7 +77,6 @@ class Enqueue:
     # If this field is not None, the arguments in `jobs` came from JSON, and the node also parses their strings.
     typed: dict[str, str] | None = None
     replaces: bool = False
-    # The running job of a schedule passes its own id here when it enqueues the schedule's next job.
     follows: JobId = NO_JOB
     carried: CarriedHeaders = ()
     unique: UniqueRule | None = None

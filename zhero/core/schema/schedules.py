@@ -7,10 +7,9 @@ run is the run's scheduled time.
 from __future__ import annotations
 
 SCHEDULE_TASK = "runPlan"
-"""The name of the built-in task that implements the schedules that an application creates at runtime.
+"""The name of the built-in task that enqueues the job for one run of a runtime schedule.
 
-Each such schedule is stored as one job of this task, and the job's `key` is the schedule's name. The job runs at the
-scheduled time, and then enqueues a new job for the next scheduled time.
+The records of runtime schedules are stored under this task name too (see `jobs/schedule_index.py`).
 """
 
 TIMESTAMP_NUMBER_MIN = 1 << 40

@@ -18,6 +18,7 @@ from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES
 from ...core.schema.ids import display_id
+from ...core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
 from ...errors import NotRunning, ParamsInvalid
@@ -126,16 +127,20 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        return dict(self._running.run.header.carried)
+        return {name: value for name, value in self._running.run.header.carried if name != SCHEDULED_RUN_HEADER}
 
     @property
     def planned_at(self) -> datetime | None:
-        """The scheduled time of this run in the task's time zone, or None if the task has no `cron` option.
+        """The scheduled time of this run in the schedule's time zone, or None for a job that has no such time.
+
+        The runs of a task with the `cron` option have a scheduled time, and so do the jobs of a runtime schedule.
 
         The value does not change if the run starts late or is retried. Use it in place of the current time, for example
         to work out "yesterday" for a daily report.
         """
-        at_ms = scheduled_at_ms(self.number)
+        if (times := scheduled_run_of(self._running.run.header.carried)) is not None:
+            return in_zone(times.planned_at_ms, times.zone)
+        at_ms = scheduled_at_ms(self.number)  # zhero 0.2.0 has created the run, or it is not a cron run
         return in_zone(at_ms, self._running.zone or "UTC") if at_ms else None
 
     @property

@@ -1,0 +1,95 @@
+"""The worker's part of runtime schedules: the code of the built-in task `runPlan`.
+
+A job of that task is normally a *trigger*, which enqueues the job for one run through the node's enqueue middleware
+(see `core/dispatch/runtime_scheduler.py`). An owner that runs zhero 0.2.0 assigns the schedule's row instead, and the
+worker must then advance the schedule as well.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import timedelta
+
+from ..codec.schedules import decode_request, run_key
+from ..core.jobs import schedule_rules as rules
+from ..core.schema.ids import NO_JOB
+from ..core.schema.requests import FindJob, JobList
+from ..core.schema.schedule_records import ScheduleRecord
+from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
+from ..core.schema.values import JobState, Run
+from ..diagnostics.logger import LOG
+from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNotFound
+from ..runtime.cron import next_occurrence_ms, split_zone
+from .job import Channel, JobOptions, enqueue_encoded
+from .middleware import EnqueueContext, Middleware
+from .schedule_requests import replace_row
+
+RETRY_MAX_S = 30
+"""The maximum time that a trigger waits before it retries, after the cluster has refused the schedule's job."""
+
+
+async def run_schedule_job(channel: Channel, run: Run) -> None:
+    """Run a trigger or a row.
+
+    Raises:
+        Snooze: The schedule is not due yet, or the cluster cannot accept its job now.
+        Discard: The job's arguments are not a schedule.
+    """
+    request = decode_request(run.params, run.enqueued_at_ms)
+    if request is None:
+        raise Discard("the arguments are not a runtime schedule; create schedules with `plan`")
+    record, now_ms = request.record, channel.time_of_day_ms()
+    if record.cursor.next_ms > now_ms or record.pause.is_paused:
+        raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=rules.row_delay_ms(record, now_ms)))
+    if not run.header.key:
+        await _enqueue_run(channel, record, record.cursor.next_ms)
+        return
+    due_ms, last = rules.latest_due_ms(record, now_ms, next_occurrence_ms), record.cursor.last
+    key = run_key(record, due_ms)
+    if last and await _is_unfinished(channel, last):
+        LOG.warning("! scheduled run skipped id=%r previous=%r: the previous job has not finished", key, last)
+        key = ""
+    else:
+        await _enqueue_run(channel, record, due_ms)
+    await replace_row(channel, run.job, rules.advance(record, due_ms, next_occurrence_ms, key))
+
+
+def job_options_of(record: ScheduleRecord) -> JobOptions:
+    """Return the options for the jobs of a schedule."""
+    options = dict(record.definition.options)
+    announce = options.get("announce")
+    return JobOptions(priority=options.get("priority"), announce=None if announce is None else bool(announce))
+
+
+async def _enqueue_run(channel: Channel, record: ScheduleRecord, due_ms: int) -> None:
+    definition = record.definition
+    times = ScheduledRun(
+        due_ms, rules.start_deadline_ms(record, due_ms), split_zone(definition.timing.cron)[1] or "UTC"
+    )
+    options = replace(job_options_of(record), key=run_key(record, due_ms), around=(_AddRunTimes(times),))
+    try:
+        await enqueue_encoded(channel, definition.task, definition.params, options)
+    except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
+        period_s = definition.timing.every_ms / 1000 or RETRY_MAX_S
+        raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error
+
+
+async def _is_unfinished(channel: Channel, key: str) -> bool:
+    answer = await channel.ask(FindJob(NO_JOB, key))
+    finished_states = (JobState.ABSENT, JobState.DEAD)
+    return isinstance(answer, JobList) and any(info.state not in finished_states for info in answer.jobs)
+
+
+class _AddRunTimes(Middleware):
+    """Middleware that stores the times of a scheduled run in the headers of its job."""
+
+    def __init__(self, times: ScheduledRun) -> None:
+        self._times = times
+
+    @contextmanager
+    def enqueue(self, context: EnqueueContext) -> Generator[None]:
+        context.headers[SCHEDULED_RUN_HEADER] = self._times.text
+        context.optional.add(SCHEDULED_RUN_HEADER)  # the application's own headers may need all the space
+        yield
