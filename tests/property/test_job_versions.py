@@ -13,7 +13,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt
+from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
@@ -24,7 +24,7 @@ DUE_MS = 10**9
 
 changes = st.lists(
     st.tuples(
-        st.sampled_from(["enqueue", "replace", "checkpoint", "retry", "finish", "cancel"]),
+        st.sampled_from(["enqueue", "replace", "checkpoint", "retry", "finish", "cancel", "transfer"]),
         st.sampled_from(JOBS),
         st.sampled_from([b"x", b"y", b"z"]),
     ),
@@ -60,8 +60,10 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
     for number, (kind, job, value) in enumerate(steps):
         if kind == "enqueue":
             log.append(Put(HEADER, [(JobId(int.from_bytes(name.encode()) << 8 | number), value)], 1_000, DUE_MS))
-        elif log.shard.state(job) is not JobState.DELAYED:
+        elif log.shard.state(job) is not JobState.DELAYED or log.shard.is_transferring(job):
             continue
+        elif kind == "transfer":
+            log.append(TransferStarted([job]))
         elif kind == "replace":
             log.append(Replaced(job, value, DUE_MS))
         elif kind == "cancel":
@@ -78,11 +80,12 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
 
 
 def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
-    """Return the state, arguments, used retries and checkpoint of each live job."""
+    """Return the state, arguments, used retries, checkpoint and transfer of each live job."""
     shard, found = log.shard, {}
     for job in list(shard.live()):
         info, record = shard.info(job), shard.record(job)
         found[job] = (info.state, info.params, info.tries, b"" if record is None else record.checkpoint)
+        found[job] += (shard.is_transferring(job),)
     return found
 
 

@@ -54,6 +54,8 @@ TYPE_IDS: dict[type, int] = {
     messages.CheckAssignments: 90,
     messages.AssignmentsMissing: 91,
     messages.RunsObsolete: 92,
+    messages.TransferJobs: 93,
+    messages.JobsTransferred: 94,
     # calls
     requests.Enqueue: 32,
     requests.CancelJob: 33,
@@ -104,5 +106,6 @@ TYPE_IDS: dict[type, int] = {
     entries.DoubtCleared: 116,
     entries.Replaced: 117,
     entries.CheckpointSaved: 118,
+    entries.TransferStarted: 119,
 }
 """The wire id of each type. Never change an id, and never reuse one, even after its type is removed."""

@@ -13,6 +13,7 @@ from .api.admission import Admission
 from .api.calls import Calls
 from .api.inspection import Inspection
 from .api.tasks import TaskTables
+from .api.transfers import Transfers
 from .api.unique import KeyOf
 from .dispatch.assignments import Assignments
 from .dispatch.calendar import NextCronTime
@@ -149,10 +150,11 @@ class Components:
             profile,
             limits,
             outbox,
-            placement.handoffs.contains_job,
+            lambda job: placement.handoffs.contains_job(job) or self.transfers.has_just_moved(job),
             self.task_tables.refresh,
             self.starts.stop,
         )
+        self.transfers: Transfers = Transfers(member_list, shards, self.ownership, waiters, outbox, self.calls.reroute)
         self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
             lambda: not placement.takeover.importing_shards(),

@@ -137,6 +137,7 @@ class Engine:
         self._ownership = components.ownership
         self._task_tables = components.task_tables
         self._calls = components.calls
+        self._transfers = components.transfers
         self._flows = components.flows
         self._reports = components.reports
         self._journal = components.journal
@@ -471,6 +472,7 @@ class Engine:
             self._scheduler.deadline_ms(run_schedules=self._runs_schedules),
             *[log.shard.results.deadline_ms() for log in self._shards],
             self._calls.deadline_ms(),
+            self._transfers.deadline_ms(),
             self._task_tables.deadline_ms(),
             self._dispatcher.deadline_ms(),
             self._replication.deadline_ms(),
@@ -568,6 +570,8 @@ class Engine:
             has_progressed = False
             if pending_work.cluster:
                 self._reports.handle_local_reports(self._assignments.take_local_reports(), now_ms)
+            if pending_work.cluster or shards.own.shard.misplaced:
+                has_progressed = self._transfers.process_pending(now_ms)
             for log in shards.logs:
                 shard = log.shard
                 if shard.steps.changed or shard.steps.deferred:

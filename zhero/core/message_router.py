@@ -19,6 +19,7 @@ from .schema.messages import (
     CannotStop,
     CheckAssignments,
     DropReplica,
+    JobsTransferred,
     Message,
     NoWork,
     RecallJobs,
@@ -30,6 +31,7 @@ from .schema.messages import (
     RunsStarted,
     SnapshotChunk,
     StartReplica,
+    TransferJobs,
     WindowUpdate,
     WorkAvailable,
 )
@@ -68,6 +70,8 @@ class MessageRouter:
             CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),
             CannotStop: components.reports.handle_cannot_stop,
             AssignmentsMissing: components.reports.handle_missing,
+            TransferJobs: components.transfers.handle_jobs,
+            JobsTransferred: components.transfers.handle_transferred,
         }
         return {
             PeerRequest: calls.handle_peer_request,

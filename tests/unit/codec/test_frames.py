@@ -48,6 +48,7 @@ from zhero.core.schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    TransferStarted,
     Unassigned,
     WorkerRejoined,
 )
@@ -82,6 +83,7 @@ from zhero.core.schema.messages import (
     HandoffAccepted,
     HandoffChunk,
     HandoffRefused,
+    JobsTransferred,
     Message,
     NoWork,
     OwnerAnnouncement,
@@ -98,6 +100,7 @@ from zhero.core.schema.messages import (
     ShardMoved,
     SnapshotChunk,
     StartReplica,
+    TransferJobs,
     WindowUpdate,
     WorkAvailable,
 )
@@ -381,6 +384,8 @@ MESSAGES: list[Message] = [
     CheckAssignments(SHARD_ID, [JOB]),
     AssignmentsMissing(SHARD_ID, [JOB]),
     RunsObsolete(SHARD_ID, [JOB]),
+    TransferJobs(Chunk(records=[RECORD], epoch=3), 1_800_000_000_500),
+    JobsTransferred([JOB]),
 ]
 ENTRIES: list[Entry] = [
     Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True),
@@ -406,6 +411,7 @@ ENTRIES: list[Entry] = [
     PrimaryRejoined(ME),
     WorkerRejoined(PEER, ME),
     DoubtCleared([JOB]),
+    TransferStarted([JOB]),
 ]
 SAMPLES: dict[type, Message] = {
     **{type(call): ClientRequest(1, call) for call in CALLS},

@@ -226,6 +226,9 @@ class Calls:
             job = JobId(getattr(call, "job", 0))
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
+            # The owner may already have started a job that is being transferred, so only the owner can cancel it.
+            if isinstance(call, CancelJob) and log is not None and log.shard.is_transferring(job):
+                return False
             if (log is not None and log.role is not Role.SERVING) or not (
                 is_known or self._scheduler.next_occurrence(job) is not None
             ):

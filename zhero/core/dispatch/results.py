@@ -196,7 +196,7 @@ class ReportRouter:
         if log.shard.moved_jobs:
             moved_jobs, log.shard.moved_jobs = log.shard.moved_jobs, []
             for job in moved_jobs:
-                if job not in log.shard:  # otherwise the job has been imported again, with its child jobs
+                if self._shards.find_job(job) is None:  # otherwise the job has been imported again
                     self._waiters.handle_moved(job)
         if not log.shard.finished:
             return False

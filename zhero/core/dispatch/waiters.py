@@ -95,9 +95,13 @@ class Waiters:
         Each item is `(caller, job, cancel)`. `cancel` is true if the caller waits for a cancellation and not for a
         result.
         """
-        taken: list[tuple[Caller, JobId, bool]] = []
-        for job in [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]:
-            taken += [(caller, job, cancel) for caller, cancel in self._waiters[job]]
+        return self.take_waiters_of(
+            [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]
+        )
+
+    def take_waiters_of(self, jobs: Sequence[JobId]) -> list[tuple[Caller, JobId, bool]]:
+        """Remove and return the callers that are waiting for `jobs`, in the same form as `take_waiters`."""
+        taken = [(caller, job, cancel) for job in jobs for caller, cancel in self._waiters.get(job, ())]
         for caller, _, _ in taken:
             self.remove(caller)
         return taken

@@ -4,6 +4,7 @@
 - If the arguments are equal, the progress with the higher version is kept. Progress means the checkpoint, the number of
   retries used and the time of the next retry.
 - If either copy has a cancellation request, the merged job has one.
+- If either copy is being transferred to the delayed shard, the merged job is too, unless a worker has it.
 
 Each change gets a higher version than the previous change (see `Version`). The two sides of a network partition can
 produce equal versions. In that case the greater value is kept.
@@ -16,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..replication.log import ShardLog
-from ..schema.entries import CancelRequested, Replaced
+from ..schema.entries import CancelRequested, Replaced, TransferStarted
 from ..schema.records import JobProgress, JobRecord
 from ..schema.values import JobState
 from ..schema.versions import NO_VERSION, Version
@@ -65,3 +66,11 @@ def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:
         local = log.shard.record(record.job) if record.cancel_requested else None
         if local is not None and local.state in _IN_FLIGHT and not local.cancel_requested:
             log.append(CancelRequested(record.job))
+
+
+def merge_transfers(log: ShardLog, records: Iterable[JobRecord]) -> None:
+    """Continue the transfer of each waiting local job whose copy in `records` is being moved to the delayed shard."""
+    shard = log.shard
+    jobs = [record.job for record in records if record.is_transferring and shard.state(record.job) in _WAITING]
+    if unmarked := [job for job in jobs if not shard.is_transferring(job)]:
+        log.append(TransferStarted(unmarked))

@@ -43,7 +43,7 @@ from ..schema.messages import ActiveAssignment
 from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
 from ..schema.validation import is_valid_chunk
 from ..schema.values import Failure, JobState, Outcome, Status
-from .job_merge import merge_cancel_requests, merge_changes
+from .job_merge import merge_cancel_requests, merge_changes, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 POISON_KILLS = 3
@@ -110,6 +110,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
             _set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
     merge_cancel_requests(log, chunk.records)
+    merge_transfers(log, chunk.records)
 
     def is_new(job: JobId) -> bool:
         return job not in shard and job not in finished_here and not shard.is_gone(job)

@@ -16,9 +16,10 @@ from heapq import heapify, heappop, heappush
 from ..schema.constraints import PoolKey
 from ..schema.ids import JobId
 from ..schema.values import WorkKey
+from .lineage import INDEX_BITS
 
 _Rank = tuple[int, int, int, JobId]
-"""The position of a job in its lines: negated priority, time at which the job became ready, arrival number, job id."""
+"""The position of a job in its lines: negated priority, time at which it became ready, sequence number, job id."""
 
 
 class _Turn(Enum):
@@ -61,7 +62,8 @@ class FifoOrder:
         self._is_ready = is_ready
         self._lines: dict[PoolKey, _Line] = {}
         self._positions: dict[JobId, _Position] = {}
-        self._arrival_count = self._latest_at_ms = 0
+        self._arrival_count = 1 << INDEX_BITS  # above every log index, so a new job follows an old one of equal age
+        self._latest_at_ms = 0
         self.changed: dict[PoolKey, None] = {}
         self.blocked_counts: Counter[tuple[WorkKey, str]] = Counter()
 
@@ -69,19 +71,21 @@ class FifoOrder:
         """Iterate over the jobs that wait for an earlier job."""
         return (job for job, position in self._positions.items() if position.turn is _Turn.BLOCKED)
 
-    def add(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, ready_at_ms: int | None) -> bool:
+    def add(
+        self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int] | None
+    ) -> bool:
         """Add a ready job to the lines `keys`. Return True if the job has started before and still has its turn.
 
         Args:
-            ready_at_ms: For a job that has already waited elsewhere, the time at which it became ready. With None, the
-                job goes behind all jobs of its priority.
+            age: For a job that has already waited elsewhere, the time at which it became ready and the index of the
+                entry that enqueued it. With None, the job goes behind all jobs of its priority.
         """
         position = self._positions.get(job)
         if position is not None and position.turn is _Turn.STARTED and position.keys == keys:
             return True
         self.remove(job)
         self._arrival_count += 1
-        rank = -priority, self._latest_at_ms if ready_at_ms is None else ready_at_ms, self._arrival_count, job
+        rank = -priority, *(age or (self._latest_at_ms, self._arrival_count)), job
         self._latest_at_ms = max(self._latest_at_ms, rank[1])
         self._insert(job, _Position(work, keys, _Turn.BLOCKED, rank))
         return False

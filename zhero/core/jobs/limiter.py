@@ -45,7 +45,7 @@ class Arrival(Enum):
 
     NEW = auto()  # The job has just become ready, and goes to the back.
     RETURNED = auto()  # The job has been assigned before, and goes to the front.
-    OLD = auto()  # The job has waited in another shard or queue, and its age counts for strict FIFO order.
+    OLD = auto()  # The job has waited in another shard or queue, and its age counts.
 
 
 class LimitedJobs(Protocol):
@@ -58,7 +58,7 @@ class LimitedJobs(Protocol):
     def is_ready(self, job: JobId) -> bool: ...
     def is_assigned(self, job: JobId) -> bool: ...
     def is_retrying(self, job: JobId) -> bool: ...
-    def ready_at_ms(self, job: JobId) -> int: ...
+    def age_of(self, job: JobId) -> tuple[int, int]: ...
 
 
 class Limiter:
@@ -237,7 +237,12 @@ class Limiter:
         return self._timers[0][0] if self._timers else None
 
     def process_pending(
-        self, read_param: ReadParam, started_jobs: Callable[[], Iterable[JobId]], *, is_inherited: bool
+        self,
+        read_param: ReadParam,
+        started_jobs: Callable[[], Iterable[JobId]],
+        *,
+        is_inherited: bool,
+        expects_older_jobs: bool,
     ) -> None:
         """Move to the ready queue every waiting job that its concurrency and rate limits now allow to start.
 
@@ -247,6 +252,8 @@ class Limiter:
                 `process_pending` call uses this function.
             is_inherited: Whether another primary or process served this shard before. If so, the limiter does not
                 know when the last jobs started.
+            expects_older_jobs: Whether to hold back the jobs with `in_order` limits, because older jobs are about to
+                arrive.
         """
         self._read_param = read_param
         if not self._is_initialized:
@@ -267,7 +274,7 @@ class Limiter:
                 opened.timer_at_ms = 0
                 self._changed[opened] = None
                 self._drop_pool_if_unused(opened)
-        self._admit_all()
+        self._admit_all(expects_older_jobs)
 
     def _count_started(self, job: JobId) -> None:
         is_assigned = self._jobs.is_assigned(job)
@@ -294,12 +301,17 @@ class Limiter:
             if lane is None:
                 continue
             if not lane.fifo_keys:
-                self._add_to_lane(lane, job, front=arrival is Arrival.RETURNED)
+                is_first = arrival is Arrival.RETURNED or (arrival is Arrival.OLD and self._is_oldest(job, lane))
+                self._add_to_lane(lane, job, front=is_first)
                 continue
-            ready_at_ms = None if arrival is Arrival.NEW else self._jobs.ready_at_ms(job)
-            if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, ready_at_ms):
+            age = None if arrival is Arrival.NEW else self._jobs.age_of(job)
+            if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, age):
                 self._add_to_lane(lane, job, front=True)
         self._drop_lane_if_unused(lane)
+
+    def _is_oldest(self, job: JobId, lane: Lane) -> bool:
+        first = self._next_job(lane)
+        return first is not None and self._jobs.age_of(job) < self._jobs.age_of(first)
 
     def _add_to_lane(self, lane: Lane, job: JobId, *, front: bool) -> None:
         self.size += job not in lane.jobs
@@ -311,10 +323,10 @@ class Limiter:
             lane.jobs.move_to_end(job, last=False)
             pool.waiting[lane.work_class].move_to_end(lane, last=False)
 
-    def _admit_all(self) -> None:
+    def _admit_all(self, expects_older_jobs: bool) -> None:
         admitted: list[tuple[Lane, JobId]] = []
-        while self._changed or self._fifo.changed:
-            for job in self._fifo.take_next():
+        while self._changed or (self._fifo.changed and not expects_older_jobs):
+            for job in () if expects_older_jobs else self._fifo.take_next():
                 if job not in self._admitted and (lane := self._lane_of(job)) is not None:
                     self._add_to_lane(lane, job, front=False)
             while self._changed:

@@ -6,6 +6,7 @@
 - On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
 - Jobs with limits wait for permits in the `Limiter`.
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
+- Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
 The priority and the limits of a job come from the current policy of its task. When a deploy changes that policy, the
@@ -18,7 +19,7 @@ ids.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sized
 from dataclasses import replace
 from itertools import groupby
@@ -33,6 +34,7 @@ from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, WorkKey
 from .due import DueQueue
 from .limiter import Arrival, Limiter
+from .lineage import INDEX_MASK
 from .permits import ReadParam
 from .ready import ReadyQueues
 from .store import JobStore
@@ -52,7 +54,7 @@ IsPaused = Callable[[str, bytes], bool]
 def _queues(policy: TaskPolicy) -> object:
     """Return the parts of a policy that determine in which queue a job waits."""
     limits = [(limit.name, limit.by, limit.default, limit.in_order) for limit in policy.limits]
-    return policy.priority, limits
+    return policy.priority, limits, policy.needs_owner
 
 
 class JobQueue(JobStore):
@@ -74,6 +76,9 @@ class JobQueue(JobStore):
         self._is_paused: IsPaused | None = None
         self._paused: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
         self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
+        self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
+        self._keeps_jobs = name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
+        self.expects_older_jobs = False  # whether jobs that must run in FIFO order are on their way to this shard
         self._granted: list[JobId] = []  # permit requests that have acquired their permits
         self._can_dispatch = can_dispatch
         self._last_import_index = -1  # index of the last entry that imported jobs from another shard
@@ -137,6 +142,7 @@ class JobQueue(JobStore):
         self.coordinated_tasks = {task for task, policy in policies.items() if policy.needs_owner}
         if outdated:
             self._requeue(outdated)
+            self._find_misplaced_retries()
         if self._limiter is not None:
             self._limiter.update_limits()
             for job in self.recorded_jobs() if outdated else ():
@@ -151,8 +157,9 @@ class JobQueue(JobStore):
         if new := policies.keys() - known.keys():
             headers = [*self.headers.by_number, *[record.header for record in self._records.values()]]
             for header in {id(header): header for header in headers if header.task in new}.values():
-                stored = TaskPolicy(header.priority, header.limits)
-                if _queues(stored) != _queues(policies[header.task]._replace(priority=priority_of(header, policies))):
+                current = policies[header.task]._replace(priority=priority_of(header, policies))
+                stored = TaskPolicy(header.priority, header.limits, None if header.unique is None else current.unique)
+                if _queues(stored) != _queues(current):
                     outdated.add(header.task)
         return outdated
 
@@ -166,7 +173,9 @@ class JobQueue(JobStore):
             return False
         self.limiter_states.prune(now_ms)
         size_before = len(self._ready_queues)
-        limiter.process_pending(read_param, self.recorded_jobs, is_inherited=self.epoch > 1)
+        limiter.process_pending(
+            read_param, self.recorded_jobs, is_inherited=self.epoch > 1, expects_older_jobs=self.expects_older_jobs
+        )
         has_admitted = len(self._ready_queues) > size_before
         self._prune_if_needed()
         return has_admitted
@@ -292,10 +301,15 @@ class JobQueue(JobStore):
         if job in self.ready:
             return True
         record = self._records.get(job)
-        return record is not None and record.state is JobState.READY and not self.unique.is_blocked(record)
+        if record is None or record.state is not JobState.READY or record.is_transferring:
+            return False
+        return not self.unique.is_blocked(record)
 
-    def ready_at_ms(self, job: JobId) -> int:
-        """Return the time at which a ready job became ready."""
+    def age_of(self, job: JobId) -> tuple[int, int]:
+        """Return a key that sorts ready jobs from oldest to newest: when the job became ready, and its log index."""
+        return self._ready_at_ms(job), self.lineage.origins.get(job, 0) & INDEX_MASK
+
+    def _ready_at_ms(self, job: JobId) -> int:
         packed = self.ready.get(job)
         if packed is not None:
             _, enqueued_at_ms, due_at_ms = self._read_prefix(packed)
@@ -341,9 +355,12 @@ class JobQueue(JobStore):
         """Remove the ready jobs of `tasks` and the paused jobs from their queues, and queue them again by age."""
         paused, self._paused = self._paused, {}
         limited = () if self._limiter is None else self._limiter.take_tasks(tasks)
-        waiting = dict.fromkeys([*paused, *self._ready_queues.take_tasks(tasks), *limited])
-        # Jobs that were enqueued in the same millisecond have increasing ids.
-        jobs = sorted(filter(self.is_ready, waiting), key=lambda job: (self.ready_at_ms(job), job))
+        misplaced = [job for job in self.misplaced if self.is_ready(job) and self.header_of(job).task in tasks]
+        for job in misplaced:
+            del self.misplaced[job]
+        waiting = dict.fromkeys([*paused, *self._ready_queues.take_tasks(tasks), *limited, *misplaced])
+        # The jobs of one enqueue call have increasing ids.
+        jobs = sorted(filter(self.is_ready, waiting), key=lambda job: (self.age_of(job), job))
         for (header, target), group in groupby(jobs, self._header_and_target):
             self._push(header, list(group), target, front=False, is_old=True)
 
@@ -373,6 +390,9 @@ class JobQueue(JobStore):
         self, header: Header, jobs: list[JobId], target: Incarnation | None, front: bool, *, is_old: bool = False
     ) -> None:
         """Queue ready jobs. `is_old` means that they have already waited in another shard or another queue."""
+        if header.task in self.coordinated_tasks and self._is_misplaced(header):
+            self.misplaced.update(dict.fromkeys(jobs))
+            return
         self.has_queued = True
         if self._is_paused is not None:
             jobs = self._set_aside_paused(header, jobs, self._is_paused)
@@ -468,6 +488,52 @@ class JobQueue(JobStore):
         if len(self._paused) > max_count:
             self._paused = {job: None for job in self._paused if self.is_ready(job)}
 
+    # --- misplaced jobs -----------------------------------------------------------------------------------------------
+
+    def is_transferring(self, job: JobId) -> bool:
+        """Return whether `job` is waiting here while it is being moved to the delayed shard."""
+        record = self._records.get(job)
+        return record is not None and record.is_transferring and record.state is not JobState.DOUBTFUL
+
+    def set_keeps_jobs(self, keeps_jobs: bool) -> None:
+        """Set whether this own shard dispatches the jobs that need the owner, because they cannot be transferred."""
+        if keeps_jobs != self._keeps_jobs:
+            self._keeps_jobs = keeps_jobs
+            self._requeue(self.coordinated_tasks)
+            self._find_misplaced_retries()
+
+    def misplaced_jobs(self, max_count: int, max_bytes: int) -> list[JobId]:
+        """Return the oldest misplaced jobs, up to a number and an approximate total size."""
+        jobs: list[JobId] = []
+        stale: list[JobId] = []
+        for job in self.misplaced:
+            found, record = self.lookup(job), self._records.get(job)
+            is_marked = record is not None and record.is_transferring
+            is_waiting = self.state(job) in (JobState.READY, JobState.DELAYED)
+            if found is not None and is_waiting and (is_marked or self._is_misplaced(found[0])):
+                jobs.append(job)
+                max_bytes -= len(found[1]) if record is None else record.size
+                if len(jobs) == max_count or max_bytes <= 0:
+                    break
+            elif not is_marked:  # a marked job that is in doubt is transferred when the doubt is cleared
+                stale.append(job)
+        for job in stale:
+            del self.misplaced[job]
+        return jobs
+
+    def _is_misplaced(self, header: Header) -> bool:
+        return not self._keeps_jobs and header.task in self.coordinated_tasks and header.scope == "any"
+
+    def _note_if_misplaced(self, record: JobRecord) -> None:
+        """Add a job to `misplaced` if its transfer has started, or if it is misplaced while it waits for a retry."""
+        is_retry = record.state is JobState.DELAYED and self._is_misplaced(record.header)
+        if self._can_dispatch and (is_retry or record.is_transferring):
+            self.misplaced[record.job] = None
+
+    def _find_misplaced_retries(self) -> None:
+        for record in () if self._keeps_jobs else self._records.values():
+            self._note_if_misplaced(record)
+
     # --- importing ----------------------------------------------------------------------------------------------------
 
     def import_chunk(self, chunk: Chunk) -> None:
@@ -531,11 +597,11 @@ class JobQueue(JobStore):
         if self._limiter is not None and (record.worker is not None or record.attempt):
             self._limiter.adopt(record.job)
         if record.state is JobState.READY:
-            # A job with a shared header has a record only if it was assigned before, so it was first in its lane.
-            was_first = bool(limits_of(record.header, self.policies)) and not record.header.is_unshared
-            self._enqueue_ready(record.header, [record.job], record.target, front=was_first)
+            self._enqueue_ready(record.header, [record.job], record.target)
         elif record.state is JobState.DELAYED:
             self._due.push(record.due_at_ms, record.job)
+        if not self._keeps_jobs or record.is_transferring:
+            self._note_if_misplaced(record)
 
     def _release_next_unique(self, record: JobRecord) -> None:
         following = self.unique.remove(record)
@@ -584,7 +650,7 @@ class JobQueue(JobStore):
             self._limiter.check()
             ready.difference_update(self._limiter)
         if ready:
-            ready.difference_update(self._ready_queues if self.has_queued else (), self._paused)
+            ready.difference_update(self._ready_queues if self.has_queued else (), self._paused, self.misplaced)
             ready.difference_update(*[group.jobs for group in self.uncommitted])
         if ready and self._can_dispatch:
             raise self._bug(f"these ready jobs are in no queue and would never run: {sorted(ready)}")

@@ -38,6 +38,7 @@ from ..schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    TransferStarted,
     Unassigned,
     WorkerRejoined,
 )
@@ -93,6 +94,7 @@ class Shard(JobQueue):
             ScheduleAdvanced: self._apply_schedule_advanced,
             Imported: self._apply_imported,
             Moved: self._apply_moved,
+            TransferStarted: self._apply_transfer_started,
             PrimaryRejoined: self._apply_primary_rejoined,
             WorkerRejoined: self._apply_worker_rejoined,
         }
@@ -386,6 +388,7 @@ class Shard(JobQueue):
             self._complete_step(record, entry, started_at_ms)
         else:
             self._unassign_for_retry(record)
+            self._note_if_misplaced(record)
         self._due.push(entry.due_at_ms, job)
         self._prune_if_needed()
 
@@ -514,7 +517,7 @@ class Shard(JobQueue):
         for job, attempt in zip(entry.jobs, entry.attempts, strict=True):
             self._require_transition(job, entry)
             record = self._ensure_record(job)
-            record.attempt = max(record.attempt, attempt)
+            record.attempt, record.is_transferring = max(record.attempt, attempt), False
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
             if record.state is JobState.DOUBTFUL:
                 record.target = None  # the worker is known now, so the job is no longer in doubt
@@ -598,6 +601,14 @@ class Shard(JobQueue):
         record.checkpoint, record.progress_version = progress.checkpoint, progress.version
         if record.worker is None:  # The report of a run in progress must still match the attempt number.
             record.tries, record.attempt = progress.tries, max(record.attempt, progress.attempt)
+
+    def _apply_transfer_started(self, entry: TransferStarted) -> None:
+        for job in entry.jobs:
+            self._require_transition(job, entry)
+            record = self._ensure_record(job)
+            self._withdraw(record)
+            record.is_transferring = True
+            self._note_if_misplaced(record)
 
     def _apply_moved(self, entry: Moved) -> None:
         if self._can_dispatch:

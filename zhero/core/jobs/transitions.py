@@ -38,6 +38,7 @@ from ..schema.entries import (
     RetryAt,
     Revived,
     ScheduleAdvanced,
+    TransferStarted,
     Unassigned,
 )
 from ..schema.values import JobState
@@ -71,6 +72,8 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.READY, Done): S.ABSENT,  # cancelled before it started
     (S.DELAYED, Replaced): S.DELAYED,  # or READY, if the entry has no due time
     (S.READY, Replaced): S.DELAYED,  # or READY, if the entry has no due time
+    (S.READY, TransferStarted): S.READY,
+    (S.DELAYED, TransferStarted): S.DELAYED,
     (S.DEAD, Revived): S.READY,
     (S.DEAD, DeadLetterRemoved): S.ABSENT,
     **{(state, Moved): S.ABSENT for state in S if state is not S.ABSENT},

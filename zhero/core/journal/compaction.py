@@ -41,6 +41,7 @@ from ..schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    TransferStarted,
     Unassigned,
     WorkerRejoined,
 )
@@ -68,7 +69,7 @@ RECORD_BYTES = 500
 """The approximate size of a job record or a dead letter without its arguments and traceback."""
 
 
-_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved)
+_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved, TransferStarted)
 
 
 class Compaction:

@@ -273,6 +273,13 @@ class Moved:
 
 
 @dataclass(slots=True)
+class TransferStarted:
+    """A log entry: these waiting jobs are being moved to the delayed shard, and must not start in this shard."""
+
+    jobs: list[JobId]
+
+
+@dataclass(slots=True)
 class PrimaryRejoined:
     """A log entry: the shard's primary has restarted or rejoined the cluster, and has a new incarnation.
 
@@ -317,4 +324,5 @@ Entry = (
     | DoubtCleared
     | Replaced
     | CheckpointSaved
+    | TransferStarted
 )

@@ -366,6 +366,25 @@ class ShardMoved:
 
 
 @dataclass(slots=True)
+class TransferJobs:
+    """A request to the owner to take waiting jobs, whose task now has a limit or a deduplication rule.
+
+    Attributes:
+        at_ms: The current time on the sender's clock.
+    """
+
+    chunk: Chunk
+    at_ms: int
+
+
+@dataclass(slots=True)
+class JobsTransferred:
+    """Reply to `TransferJobs`: the jobs are committed in the delayed shard, or have already finished there."""
+
+    jobs: list[JobId]
+
+
+@dataclass(slots=True)
 class HandoffChunk:
     """A message with one piece of a shard, which the sender is transferring to the receiver.
 
@@ -467,6 +486,8 @@ Message = (
     | HandoffAccepted
     | HandoffRefused
     | OwnerAnnouncement
+    | TransferJobs
+    | JobsTransferred
 )
 
 

@@ -45,6 +45,7 @@ class JobRecord:
         checkpoint: The state that a run has saved for the next run.
         params_version: The log position at which the job's arguments were last replaced.
         progress_version: The log position of the job's latest checkpoint or retry with the current arguments.
+        is_transferring: Whether the job is being moved to the delayed shard, which may already have it.
     """
 
     job: JobId
@@ -67,6 +68,7 @@ class JobRecord:
     checkpoint: bytes = b""
     params_version: Version = NO_VERSION
     progress_version: Version = NO_VERSION
+    is_transferring: bool = False
 
     @property
     def is_completed_step(self) -> bool:

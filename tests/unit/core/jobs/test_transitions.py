@@ -31,6 +31,7 @@ from zhero.core.schema.entries import (
     Revived,
     ScheduleAdvanced,
     ScheduleSet,
+    TransferStarted,
     Unassigned,
 )
 from zhero.core.schema.ids import JobId, NodeId
@@ -63,6 +64,7 @@ ENTRIES: dict[type[Entry], Entry] = {
     BroadcastStarted: BroadcastStarted(JOB, [], [ME], 10),
     Moved: Moved([JOB]),
     DoubtCleared: DoubtCleared([JOB]),
+    TransferStarted: TransferStarted([JOB]),
     Replaced: Replaced(JOB, b"new", 20),
     CheckpointSaved: CheckpointSaved(JOB, b"state"),
 }

@@ -1,0 +1,206 @@
+"""The transfer of waiting jobs from a node's own shard to the delayed shard.
+
+A job without limits waits on the node that accepted it. When a deploy gives its task a limit or a deduplication rule,
+only the owner can decide when the job may start, so the job is *misplaced*. Its primary (the source) moves the
+misplaced jobs, one batch at a time:
+
+1. The source appends `TransferStarted`. From then on, no primary of this shard starts or cancels these jobs, because
+   the owner may already have them.
+2. When that entry is committed, the source sends `TransferJobs`. It repeats the message until an owner replies.
+3. The owner imports the jobs that it has never had. When they are committed, it replies with `JobsTransferred`.
+4. The source appends `Moved`.
+
+If the source dies or leaves, the next primary of its shard continues with step 2.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from ..dispatch.waiters import Waiters
+from ..failover.owner import Ownership
+from ..jobs.lineage import log_id_of
+from ..lazy_dataclass import dataclass
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
+from ..schema.effects import Caller, Outbox
+from ..schema.entries import Imported, Moved, TransferStarted
+from ..schema.ids import JobId
+from ..schema.members import Incarnation
+from ..schema.messages import JobsTransferred, TransferJobs
+from ..schema.policies import limits_of
+from ..schema.records import Chunk
+from ..schema.timestamps import earliest
+from ..schema.validation import is_valid_chunk
+from ..schema.values import JobState
+
+TRANSFER_PROTOCOL = 3
+"""The protocol version that all members need for a transfer. Any of them can be a backup of the source."""
+BATCH_COUNT = 200
+BATCH_BYTES = 128 * 1024
+"""The approximate size at which a batch is complete. A batch has at most `BATCH_COUNT` jobs."""
+RESEND_MS = 1_000
+RECENT_MS = 2_000
+"""How long the source reports a transferred job as moving, and how long the owner keeps the source's clock offset."""
+_WAITING = (JobState.READY, JobState.DELAYED)
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The jobs that this node is transferring.
+
+    Attributes:
+        is_ordered: Whether some of the jobs must run in strict FIFO order.
+        send_at_ms: When to send the jobs next, or None until their `TransferStarted` entry is committed.
+    """
+
+    log: ShardLog
+    jobs: list[JobId]
+    is_ordered: bool
+    send_at_ms: int | None = None
+
+
+class Transfers:
+    """Sends this node's misplaced jobs to the owner, and imports the jobs of other nodes if this node is the owner.
+
+    Args:
+        reroute: Redirects a caller that waits for a job to the job's new primary.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        ownership: Ownership,
+        waiters: Waiters,
+        outbox: Outbox,
+        reroute: Callable[[Caller, JobId, bool, int], None],
+    ) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._ownership = ownership
+        self._waiters = waiters
+        self._outbox = outbox
+        self._reroute = reroute
+        self._batch: _Batch | None = None
+        self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
+        self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
+        self._now_ms = 0
+
+    def has_just_moved(self, job: JobId) -> bool:
+        """Return whether `job` has just left this node. A request may have reached the owner before the job did."""
+        return any(job in jobs for _, jobs in self._recent)
+
+    def deadline_ms(self) -> int | None:
+        """Return the time at which `process_pending` must run again, or None."""
+        send_at_ms = None if self._batch is None else self._batch.send_at_ms
+        return earliest(send_at_ms, self._recent[0][0]) if self._recent else send_at_ms
+
+    # --- source -------------------------------------------------------------------------------------------------------
+
+    def process_pending(self, now_ms: int) -> bool:
+        """Start or continue the transfer of misplaced jobs. Return whether log entries may have been appended."""
+        self._now_ms, log = now_ms, self._shards.own
+        while self._recent and self._recent[0][0] <= now_ms:
+            self._recent.popleft()
+        protocols = {member.protocol for member in self._member_list}
+        has_old_member = any(protocol is not None and protocol < TRANSFER_PROTOCOL for protocol in protocols)
+        # An upgrade can take days. Until it is complete, each node applies the limits to its own jobs.
+        log.shard.set_keeps_jobs(has_old_member)
+        is_possible = log.role is Role.SERVING and not has_old_member
+        if self._batch is not None and not (is_possible and self._batch.log is log):
+            self._batch = None
+        last_index, batch = log.last_index, self._batch
+        if batch is None and is_possible and None not in protocols:
+            batch = self._start_batch(log, now_ms)
+        is_due = batch is not None and batch.send_at_ms is not None and batch.send_at_ms <= now_ms
+        if batch is not None and is_due:
+            self._send(batch, now_ms)
+        if self._shards.delayed is not None:
+            self._shards.delayed.shard.expects_older_jobs = self._batch is not None and self._batch.is_ordered
+        return is_due or log.last_index != last_index
+
+    def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:
+        shard = log.shard
+        jobs = shard.misplaced_jobs(BATCH_COUNT, BATCH_BYTES)
+        if not jobs:
+            return None
+        if unmarked := [job for job in jobs if not shard.is_transferring(job)]:
+            log.append(TransferStarted(unmarked))
+        is_ordered = any(limit.in_order for job in jobs for limit in limits_of(shard.header_of(job), shard.policies))
+        batch = self._batch = _Batch(log, jobs, is_ordered)
+        log.when_committed(shard.limits.backups, partial(self._allow_sending, batch, send_at_ms))
+        return batch
+
+    def _allow_sending(self, batch: _Batch, send_at_ms: int) -> None:
+        batch.send_at_ms = send_at_ms
+
+    def _send(self, batch: _Batch, now_ms: int) -> None:
+        shard, owner, local = batch.log.shard, self._ownership.owner, self._member_list.local.incarnation
+        batch.send_at_ms = now_ms + RESEND_MS
+        records = [replace(shard.records[job]) for job in batch.jobs if shard.is_transferring(job)]
+        chunk = Chunk(records=records, epoch=shard.epoch)
+        if not records:  # a merge has finished the jobs
+            self._batch = self._start_batch(batch.log, now_ms + 1)
+        elif self._ownership.is_local:
+            self._import(local, chunk)
+        elif owner is not None and owner != local and owner in self._member_list:
+            size = sum([300 + record.size for record in records])
+            self._outbox.send_reliable(owner, TransferJobs(chunk, now_ms), size)
+
+    def handle_transferred(self, sender: Incarnation, message: JobsTransferred, now_ms: int) -> None:
+        """Remove the jobs that the owner has stored, and start the next batch."""
+        log, batch = self._shards.own, self._batch
+        moved = [job for job in dict.fromkeys(message.jobs) if log.shard.is_transferring(job)]
+        if log.role is not Role.SERVING or not moved:
+            return
+        waiters = self._waiters.take_waiters_of(moved)
+        log.append(Moved(moved))
+        self._recent.append((now_ms + RECENT_MS, set(moved)))
+        for caller, job, cancel in waiters:
+            self._reroute(caller, job, cancel, now_ms)
+        if batch is not None and not any(map(log.shard.is_transferring, batch.jobs)):
+            # The application gets the event loop between two batches.
+            self._batch = self._start_batch(log, now_ms + 1)
+        self._outbox.pending_work.cluster = True
+
+    # --- owner --------------------------------------------------------------------------------------------------------
+
+    def handle_jobs(self, sender: Incarnation, message: TransferJobs, now_ms: int) -> None:
+        """Import a member's misplaced jobs. If this node is not the owner, the member sends them again later."""
+        chunk = Chunk(records=message.chunk.records, epoch=message.chunk.epoch)
+        if not is_valid_chunk(chunk) or any(item.state not in _WAITING or item.target for item in chunk.records):
+            raise ValueError("the peer transferred jobs that are invalid or are not waiting")
+        if not self._ownership.is_local:
+            return
+        self._offsets = {source: item for source, item in self._offsets.items() if item[0] > now_ms}
+        # The offset includes the transit time, so no retry is early. A smaller offset than that of the previous batch
+        # could change the order of the jobs.
+        offset_ms = now_ms - message.at_ms
+        if sender in self._offsets:
+            offset_ms = max(offset_ms, self._offsets[sender][1])
+        self._offsets[sender] = now_ms + RECENT_MS, offset_ms
+        self._import(sender, chunk.shifted(offset_ms))
+
+    def _import(self, source: Incarnation, chunk: Chunk) -> None:
+        log, jobs = self._shards.delayed, chunk.jobs
+        assert log is not None
+        known = set(log.shard.known_jobs(jobs))
+        if records := [replace(item, is_transferring=False) for item in chunk.records if item.job not in known]:
+            # The jobs count as enqueued by this entry. Their ids are remembered like custom ids, so that a repeated
+            # transfer is recognized long after they have finished.
+            new, origin = [record.job for record in records], (log_id_of(log.id), log.last_index + 1)
+            origins = [(job, *origin) for job in new]
+            imported = Chunk(records=records, keyed=new, epoch=chunk.epoch, origins=origins, known_logs=[origin])
+            log.append(Imported(log.id, imported))
+        log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
+
+    def _confirm(self, source: Incarnation, jobs: list[JobId]) -> None:
+        if source == self._member_list.local.incarnation:
+            self.handle_transferred(source, JobsTransferred(jobs), self._now_ms)
+        elif source in self._member_list:
+            self._outbox.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))
