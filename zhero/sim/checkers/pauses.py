@@ -77,10 +77,10 @@ class PauseChecker:
         calls.append(_PauseCall(call, node, caller, at_us, informed, may_be_deferred=not node.engine.is_stable))
 
     def on_answer(self, node: SimNode, caller: Caller, call: PauseJobs, answer: Answer, at_us: int) -> None:
-        """Record which members have confirmed a call, or forget the call if it was refused."""
+        """Record which members have confirmed a call, or forget the call if it had no effect."""
         calls = self._calls[call.task][call.where]
         pending = [item for item in calls if (item.node, item.caller, item.confirmed_us) == (node, caller, 0)]
-        if pending and isinstance(answer, ActionResult):
+        if pending and isinstance(answer, ActionResult) and answer.done:
             pending[0].confirmed_us = at_us
             pending[0].informed = [item for item in pending[0].informed if item.address not in answer.unreachable]
             self._coverage["accepted resume" if call.is_lifted else "accepted pause"] += 1

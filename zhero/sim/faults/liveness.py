@@ -179,7 +179,7 @@ class LivenessPhase:
         self._await_no_violation(find_mismatch)
         callers = [address.local_caller for address in simulation.addresses if address.live_node is not None]
         for task, where in pause_checker.filters:
-            for caller in filter(None, callers[:1]):
+            for caller in filter(None, callers):
                 caller.call(PauseJobs(task, where, is_lifted=True))
 
     def _shut_down_one_node(self) -> None:
