@@ -6,14 +6,17 @@ resumes a task, the member that receives the request sends the rule to all other
 Each heartbeat contains a hash of the sender's tasks and pause rules. If a member has missed a rule, it receives a hash
 that it does not recognize. It then requests the sender's tasks and rules.
 
-A member stores the latest rule for each task and argument filter, up to `PAUSES_MAX_COUNT` rules.
+A member stores the latest rule for each task and argument filter, up to `PAUSES_MAX_COUNT` rules. A rule that has
+expired or was lifted stays as a tombstone, because a member can return with an older rule after any time. Only a full
+table drops tombstones, starting with the oldest.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from heapq import nsmallest
 
-from ..limits import PAUSES_MAX_COUNT, TOMBSTONE_MS
+from ..limits import PAUSES_MAX_COUNT
 from ..schema.payloads import NO_PARAMS
 from ..schema.values import Pause
 
@@ -29,10 +32,16 @@ def never_matches(params: bytes, where: bytes) -> bool:
     return False
 
 
+def _rank(pause: Pause) -> tuple[int, bool, bool, int]:
+    """Return the sort key by which rules for the same jobs win. Of two simultaneous rules, the longer pause wins."""
+    return pause.at_ms, not pause.is_lifted, not pause.until_ms, pause.until_ms
+
+
 class Pauses:
     """The pause rules that this node knows. A pause rule keeps some or all jobs of a task from starting.
 
     Attributes:
+        known: All stored rules, including the tombstones. The list is replaced whenever a rule changes.
         tasks: Names of the tasks that are paused completely. The set is updated in place, so callers may keep it.
         wall_clock_offset_ms: Wall clock minus engine clock.
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
@@ -40,24 +49,21 @@ class Pauses:
 
     def __init__(self, matches: ParamsMatcher = never_matches) -> None:
         self._matches = matches
-        self._latest: dict[tuple[str, bytes], Pause] = {}
+        self._active: dict[tuple[str, bytes], Pause] = {}
+        self._tombstones: dict[tuple[str, bytes], Pause] = {}
+        self.known: list[Pause] = []
         self._filters_by_task: dict[str, list[bytes]] = {}  # task -> argument filters of its partial pauses
         self.tasks: set[str] = set()
         self.wall_clock_offset_ms = 0
         self.has_changed = False
 
     @property
-    def known(self) -> list[Pause]:
-        """All stored pause rules, including the rules whose jobs have been resumed."""
-        return list(self._latest.values())
-
-    @property
     def active(self) -> list[Pause]:
         """The pause rules that are in effect, sorted by task."""
-        return sorted(
-            (pause for pause in self._latest.values() if not pause.is_lifted),
-            key=lambda pause: (pause.task, pause.where),
-        )
+        return [self._active[key] for key in sorted(self._active)]
+
+    def _latest(self, key: tuple[str, bytes]) -> Pause | None:
+        return self._active.get(key) or self._tombstones.get(key)
 
     def wall_clock_ms(self, now_ms: int) -> int:
         """Convert engine time to wall-clock time."""
@@ -65,43 +71,53 @@ class Pauses:
 
     def lacks_capacity_for(self, pause: Pause) -> bool:
         """Return whether `pause` is a new rule that cannot be stored, because the table of rules is full."""
-        return len(self._latest) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._latest
+        return len(self._active) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._active
 
     def make_update(self, task: str, where: bytes, duration_ms: int, now_ms: int, *, lifted: bool) -> Pause:
         """Create a rule that pauses the jobs of `task` that match `where`, or resumes them if `lifted` is true.
 
         The rule's timestamp is later than that of every known rule for the same jobs, so the new rule takes precedence.
         """
-        previous, wall_ms = self._latest.get((task, where)), self.wall_clock_ms(now_ms)
+        previous, wall_ms = self._latest((task, where)), self.wall_clock_ms(now_ms)
         at_ms = wall_ms if previous is None else max(wall_ms, previous.at_ms + 1)
         return Pause(task, where, at_ms, wall_ms + duration_ms if duration_ms else 0, lifted)
 
     def merge(self, updates: Iterable[Pause], now_ms: int) -> None:
         """Store pause rules. Of two rules for the same task and filter, the rule with the later timestamp is kept."""
-        wall_ms = self.wall_clock_ms(now_ms)
+        wall_ms, is_stored, affects_jobs = self.wall_clock_ms(now_ms), False, False
         for pause in updates:
-            previous = self._latest.get((pause.task, pause.where))
-            is_expired = 0 < pause.until_ms <= wall_ms or (pause.is_lifted and pause.at_ms + TOMBSTONE_MS <= wall_ms)
-            if is_expired or self.lacks_capacity_for(pause) or (previous is not None and previous.at_ms >= pause.at_ms):
+            key = (pause.task, pause.where)
+            previous = self._latest(key)
+            if self.lacks_capacity_for(pause) or (previous is not None and _rank(previous) >= _rank(pause)):
                 continue
-            self._latest[pause.task, pause.where] = pause
-            if not (pause.is_lifted and (previous is None or previous.is_lifted)):
-                self._rebuild_index()
+            has_ended = pause.is_lifted or 0 < pause.until_ms <= wall_ms
+            was_active = self._active.pop(key, None) is not None
+            self._tombstones.pop(key, None)
+            (self._tombstones if has_ended else self._active)[key] = pause
+            is_stored, affects_jobs = True, affects_jobs or was_active or not has_ended
+        if is_stored:
+            self._evict_tombstones()
+            self.known = [*self._active.values(), *self._tombstones.values()]
+        if affects_jobs:
+            self._rebuild_index()
+
+    def _evict_tombstones(self) -> None:
+        excess_count = len(self._active) + len(self._tombstones) - PAUSES_MAX_COUNT
+        for pause in nsmallest(excess_count, self._tombstones.values(), key=_rank):
+            del self._tombstones[pause.task, pause.where]
 
     def tick(self, now_ms: int) -> None:
-        """Remove the pause rules that have expired, and the rules whose jobs were resumed more than a day ago."""
+        """Turn the pause rules that have expired into tombstones."""
         wall_ms = self.wall_clock_ms(now_ms)
-        for key, pause in list(self._latest.items()):
-            # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
-            if pause.is_lifted and pause.at_ms + TOMBSTONE_MS <= wall_ms:
-                del self._latest[key]
-            elif not pause.is_lifted and 0 < pause.until_ms <= wall_ms:
-                del self._latest[key]
-                self._rebuild_index()
+        expired = [key for key, pause in self._active.items() if 0 < pause.until_ms <= wall_ms]
+        for key in expired:
+            self._tombstones[key] = self._active.pop(key)
+        if expired:
+            self._rebuild_index()
 
     def deadline_ms(self) -> int | None:
         """Return the time, on the engine's clock, at which the next pause rule expires, or None."""
-        end_times_ms = [pause.until_ms for pause in self._latest.values() if pause.until_ms and not pause.is_lifted]
+        end_times_ms = [pause.until_ms for pause in self._active.values() if pause.until_ms]
         return min(end_times_ms) - self.wall_clock_offset_ms if end_times_ms else None
 
     def _rebuild_index(self) -> None:
