@@ -62,28 +62,20 @@ LINES: dict[str, LineMutation] = {
     ),
     "a takeover merges no jobs": LineMutation(
         "P1",
-        "failover.takeover",
-        "shard_import.job_count += shard_import.merge.add(\n"
-        "                chunk.shifted(shard_import.clock_offset_ms), now_ms, is_source_current=is_source_current\n"
-        "            )",
+        "failover.replica_import",
+        "item.job_count += item.merge.add(chunk, now_ms, is_source_current=is_current)",
         "pass",
         "deaths",
     ),
     "the best replica does not take over": LineMutation(
-        "P1",
-        "failover.takeover",
-        "            if winner == self._member_list.local.incarnation:",
-        "            if False:",
-        "deaths",
+        "P1", "failover.takeover", "if winner == local:", "if False:", "deaths"
     ),
     "a takeover claims entries that its replica lacks": LineMutation(
-        "P1", "failover.shard_merge", "max(last_index, self._known.get(log_id, 0))", "last_index + 1_000", "far"
+        "P1", "failover.shard_merge", "max(last_index, self._known.pop(log_id, 0))", "last_index + 1_000", "far"
     ),
-    "a handoff chunk is dropped": LineMutation(
-        "P1", "failover.handoff", "            merge.add(chunk, now_ms)", "            pass", "calm"
-    ),
+    "a handoff chunk is dropped": LineMutation("P1", "failover.offers", "merge.add(chunk, now_ms)", "pass", "calm"),
     "the jobs of a dead worker are not requeued": LineMutation(
-        "P1", "failover.reconcile", "        log.append(Orphaned(requeued, killed))", "        pass", "deaths"
+        "P1", "failover.workers", "log.append(Orphaned(requeued, killed))", "pass", "deaths"
     ),
     "an enqueue is accepted before it is replicated": LineMutation(
         "P1",
@@ -101,18 +93,13 @@ LINES: dict[str, LineMutation] = {
         "far",
     ),
     "a dead primary triggers no takeover": LineMutation(
-        "P1",
-        "failover.takeover",
-        "            for shard_id in self._replicas.shards_of(incarnation):\n"
-        "                self.start(shard_id, now_ms)",
-        "            pass",
-        "deaths",
+        "P1", "failover.placement", "self.takeover.start(shard_id, now_ms)", "pass", "deaths"
     ),
     "a promoted backup imports no jobs": LineMutation(
         "P1",
-        "failover.handoff",
-        "chain(export_all(self.replica), (export_schedules(self.replica),))",
-        "(export_schedules(self.replica),)",
+        "failover.offers",
+        "chain(export_all(shard), (export_schedules(shard),))",
+        "(export_schedules(shard),)",
         "calm",
     ),
     # --- P2: without a fault, every job starts once ---
@@ -120,11 +107,7 @@ LINES: dict[str, LineMutation] = {
         "P2", "dispatch.assignments", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
     ),
     "a recovery query omits the local assignments": LineMutation(
-        "P2",
-        "failover.recovery_query",
-        "query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)",
-        "query.assignments[self._member_list.local.incarnation] = []",
-        "deaths",
+        "P2", "failover.recovery_query", "self._assignments.list_for_shard(shard_id)", "[]", "deaths"
     ),
     "a report is forgotten before it is acknowledged": LineMutation(
         "P2",
@@ -135,9 +118,9 @@ LINES: dict[str, LineMutation] = {
     ),
     "an at-most-once job is requeued": LineMutation(
         "P2",
-        "failover.reconcile",
-        "        if record.header.once or record.target == incarnation or is_superseded",
-        "        if record.target == incarnation or is_superseded",
+        "failover.workers",
+        "if record.header.once or record.target == incarnation or is_superseded",
+        "if record.target == incarnation or is_superseded",
         "deaths",
     ),
     "returning an unstarted job costs an attempt": LineMutation(
@@ -150,21 +133,17 @@ LINES: dict[str, LineMutation] = {
         "self._dispatcher.is_unconfirmed = False",
     ),
     "an owner resumes immediately after a blocked loop": LineMutation(
-        "P2", "failover.placement", "        self.rejoin.verify(log, now_ms)", "        pass", "late"
+        "P2", "failover.placement", "self.rejoin.verify(log, now_ms)", "pass", "late"
     ),
     "the runs of a rejoined worker are started again": LineMutation(
-        "P2",
-        "failover.placement",
-        "                reassign_after_rejoin(log, incarnation, current)",
-        "                requeue_jobs_of(log, incarnation, now_ms, "
-        "final_state=self._member_list.final_state(incarnation))",
+        "P2", "failover.workers", "    if current is None:", "    if True:"
     ),
     # --- P3: no job starts early ---
     "a takeover uses the wrong clock offset": LineMutation(
-        "P3", "failover.takeover", "chunk.shifted(shard_import.clock_offset_ms)", "chunk.shifted(-20_000)"
+        "P3", "failover.replica_import", "chunk.shifted(item.clock_offset_ms)", "chunk.shifted(-20_000)"
     ),
     "a promoted backup uses the wrong clock offset": LineMutation(
-        "P3", "failover.handoff", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
+        "P3", "failover.offers", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
     ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
@@ -177,7 +156,11 @@ LINES: dict[str, LineMutation] = {
         "P4", "failover.schedule_merge", "ahead = max(sides", "ahead = min(sides"
     ),
     "schedules are not taken over": LineMutation(
-        "P4", "failover.takeover", "chain(export_all(shard), (export_schedules(shard),))", "export_all(shard)", "deaths"
+        "P4",
+        "failover.replica_import",
+        "chain(export_all(shard), (export_schedules(shard),))",
+        "export_all(shard)",
+        "deaths",
     ),
     "a cron time is skipped after each occurrence": LineMutation(
         "P4",
@@ -209,7 +192,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": LineMutation(
-        "P6", "failover.owner", "transfer.hand_off(log, current.primary, now_ms)", "pass"
+        "P6", "failover.placement", "self.handoffs.hand_off(log, owner.incarnation, now_ms)", "pass"
     ),
     "a new owner does not announce itself": LineMutation(
         "P6",
@@ -220,8 +203,8 @@ LINES: dict[str, LineMutation] = {
     "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
-        "self._queries.start(log.id, self._handle_result, self._takeover.handle_late_reply, now_ms, next_index)",
-        "pass",
+        "if verification.retry_at_ms is None or now_ms >= verification.retry_at_ms:",
+        "if False:",
     ),
     "a shard is not served again after a failed handoff": LineMutation(
         "P6",
@@ -246,23 +229,16 @@ LINES: dict[str, LineMutation] = {
         "P6", "dispatch.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
     ),
     "a takeover does not requeue the jobs of dead workers": LineMutation(
-        "P6",
-        "failover.takeover",
-        "        self.requeue_orphans(target, now_ms)\n        if moved.into == shard_id:",
-        "        if moved.into == shard_id:",
+        "P6", "failover.workers", "    requeue_orphans(context, target, now_ms)\n", ""
     ),
     "a successor does not announce that a shard moved": LineMutation(
-        "P6",
-        "failover.handoff",
-        "            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))",
-        "            pass",
-        "calm",
+        "P6", "failover.offers", "context.broadcast(ShardMoved(shard_id, target.id))", "pass", "calm"
     ),
     "a successor does not confirm a handoff": LineMutation(
         "P6",
-        "failover.handoff",
-        "            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
-        "            pass",
+        "failover.offers",
+        "self._context.outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
+        "pass",
         "calm",
     ),
     # --- P7: replies are true ---

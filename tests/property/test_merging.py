@@ -20,7 +20,8 @@ from hypothesis import strategies as st
 
 from zhero.core.dispatch.dispositions import Dispositions
 from zhero.core.dispatch.occurrences import drop_superseded
-from zhero.core.failover.reconcile import merge, requeue_jobs_of
+from zhero.core.failover.reconcile import merge
+from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules

@@ -10,12 +10,8 @@ import pytest
 from tests.mutations.scenarios import BLOCKED_LOOPS
 from zhero.sim.simulation import Simulation
 
-KNOWN_FAILURE = pytest.mark.xfail(
-    reason="two owners for a moment: see docs/internals/faults.md, Known defects", strict=False
-)
 
-
-@pytest.mark.parametrize("seed", [15, pytest.param(22, marks=KNOWN_FAILURE), 23, 38])
+@pytest.mark.parametrize("seed", [15, 22, 23, 38])
 def test_blocking_the_event_loop_briefly_violates_no_invariant(seed: int) -> None:
     coverage = Simulation(seed, scenario=BLOCKED_LOOPS).run()
     assert coverage["loop blocked"]

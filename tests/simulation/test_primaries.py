@@ -33,7 +33,7 @@ def start_with_newer_replicas() -> Simulation:
 
 def test_checker_detects_primaries_that_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
+        Takeover, "return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
     )
     simulation = start_with_newer_replicas()
     with pytest.raises(InvariantViolation, match="P6: primaries wait for each other: web-1 web-2"):

@@ -43,7 +43,6 @@ def test_seed_that_failed_in_the_past_violates_no_invariant(seed: int) -> None:
     assert regression_result(seed).violation == ""
 
 
-@pytest.mark.xfail(reason="a paused node accepts an outdated handoff: see docs/internals/faults.md", strict=True)
 def test_handoff_to_a_stalled_node_never_repeats_an_at_most_once_job() -> None:
     assert regression_result(1381).violation == ""
 

@@ -41,6 +41,7 @@ TYPE_IDS: dict[type, int] = {
     messages.HandoffChunk: 73,
     messages.HandoffAccepted: 74,
     messages.HandoffRefused: 75,
+    messages.KnownLogs: 76,
     messages.AssignJobs: 80,
     messages.RunsStarted: 81,
     messages.RunsFinished: 82,

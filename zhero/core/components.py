@@ -27,6 +27,7 @@ from .dispatch.scheduler import Scheduler
 from .dispatch.start_gate import StartGate
 from .dispatch.waiters import Waiters
 from .draining import Draining
+from .failover.context import FailoverContext
 from .failover.placement import Placement
 from .jobs.permits import ReadParam
 from .jobs.shard import Shard
@@ -84,14 +85,14 @@ class Components:
         shards = self.shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replicator(
             *(member_list, shards, majority, limits, outbox, self.membership.link.has_capacity),
-            lambda: placement.takeover.count_jobs_without_primary(),
+            lambda: sum(map(len, placement.takeover.shards_without_primary())),
         )
         self.replicas = Replicas(shards, limits, outbox)
         self.admission = Admission(
             *(member_list, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
             self.replication.full_backup_name,
-            lambda: placement.takeover.importing_shards(),
+            lambda: placement.imports.shards(),
             key_of,
             member_list.signatures,
         )
@@ -118,16 +119,10 @@ class Components:
         limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)
         self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)
         placement = self.placement = Placement(
-            member_list,
-            shards,
-            majority,
-            self.replicas,
-            self.assignments,
-            self.replication,
-            self.dispatcher,
-            self.dispositions,
-            limits,
-            outbox,
+            FailoverContext(
+                *(member_list, majority, shards, self.replicas, self.replication, self.assignments),
+                *(self.assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
+            ),
             self._handle_owner_changed,
             self._handle_shard_moved,
             self._handle_shard_resumed,
@@ -150,14 +145,14 @@ class Components:
             profile,
             limits,
             outbox,
-            lambda job: placement.handoffs.contains_job(job) or self.transfers.has_just_moved(job),
+            lambda job: placement.is_moving(job) or self.transfers.has_just_moved(job),
             self.task_tables.refresh,
             self.starts.stop,
         )
         self.transfers: Transfers = Transfers(member_list, shards, self.ownership, waiters, outbox, self.calls.reroute)
         self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
-            lambda: not placement.takeover.importing_shards(),
+            lambda: not placement.imports.shards(),
             self.calls.jobs.cancel_now,
         )
         self.reports = ReportRouter(
@@ -186,9 +181,7 @@ class Components:
             majority,
             self.replicas,
             self.assignments,
-            placement.takeover,
-            self.ownership,
-            placement.rejoin,
+            placement,
             self.journal,
             self.calls.routing,
             limits,
@@ -203,9 +196,7 @@ class Components:
             self.dispatcher,
             self.replication,
             self.replicas,
-            placement.takeover,
-            placement.handoffs,
-            self.ownership,
+            placement,
             self.journal,
             self.inspection,
             outbox,
@@ -215,7 +206,7 @@ class Components:
 
     def _handle_joined(self, now_ms: int) -> None:
         """Resume the postponed work, now that this node has joined a cluster or has started a new cluster."""
-        self.placement.handle_joined(now_ms)
+        self.placement.elect_owner(now_ms)
         self.calls.resume_deferred(now_ms)
 
     def _reset_after_rejoin(self, old_incarnation: Incarnation, now_ms: int) -> None:
@@ -223,11 +214,12 @@ class Components:
 
         Then ask the other members whether they have taken over this node's shards.
         """
-        self.placement.reset_after_rejoin(old_incarnation, now_ms)
+        self.assignments.reset_after_rejoin(old_incarnation)
         self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:
+            self.dispatcher.forget_member(member.incarnation)
             self.membership.send_task_table(member.incarnation)
-        self.placement.rejoin.start_after_rejoin(old_incarnation, now_ms)
+        self.placement.handle_rejoined(old_incarnation, now_ms)
         self.outbox.emit(Rejoined(self.member_list.local.info.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:

@@ -23,10 +23,8 @@ from .api.calls import Calls
 from .api.inspection import Inspection
 from .dispatch.assignments import Assignments
 from .dispatch.dispatcher import Dispatcher
-from .failover.handoff import Handoffs
-from .failover.owner import Ownership
+from .failover.placement import Placement
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
-from .failover.takeover import Takeover
 from .journal.writer import JournalWriter
 from .membership.lifecycle import Stage
 from .membership.member_list import Member, MemberList
@@ -84,9 +82,7 @@ class Draining:
         dispatcher: Dispatcher,
         replication: Replicator,
         replicas: Replicas,
-        takeover: Takeover,
-        handoffs: Handoffs,
-        ownership: Ownership,
+        placement: Placement,
         journal: JournalWriter,
         inspection: Inspection,
         outbox: Outbox,
@@ -100,9 +96,9 @@ class Draining:
         self._dispatcher = dispatcher
         self._replication = replication
         self._replicas = replicas
-        self._takeover = takeover
-        self._handoffs = handoffs
-        self._ownership = ownership
+        self._placement = placement
+        self._handoffs = placement.handoffs
+        self._ownership = placement.ownership
         self._journal = journal
         self._inspection = inspection
         self._outbox = outbox
@@ -137,7 +133,7 @@ class Draining:
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
-        self._takeover.skips_graceful_leavers = self._journal.is_current
+        self._placement.skips_graceful_leavers = self._journal.is_current
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
@@ -154,7 +150,7 @@ class Draining:
 
         Such a node announces from the start that it is leaving, so other members give it no shards or replicas.
         """
-        self.is_recovery_node = self._takeover.skips_graceful_leavers = True
+        self.is_recovery_node = self._placement.skips_graceful_leavers = True
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
@@ -221,7 +217,7 @@ class Draining:
         busy = (
             owes_answers
             or self._shards.has_role(Role.HANDING_OFF)
-            or self._takeover.is_busy
+            or self._placement.takeover.is_busy
             or self._assignments.is_busy
         )
         busy = busy or self._shards.own.role is not Role.SERVING or self._replicas.are_needed(self._member_list)
@@ -251,7 +247,7 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
-        self._takeover.finish_imports(now_ms)
+        self._placement.imports.finish(now_ms)
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()

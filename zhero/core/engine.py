@@ -305,7 +305,7 @@ class Engine:
             return self._defer_processing() if more else self.process_pending(now_ms)
         if self._membership.has_leave_messages:
             # A leaving member's handoff may have arrived in the same frame.
-            self._placement.handoffs.process_pending(now_ms, may_wait=False)
+            self._placement.offers.process_pending(now_ms, may_wait=False)
             self._membership.process_leave_messages(now_ms)
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
         may_wait = sender in member_list.members and not (member_list.new_arrivals or member_list.new_departures)

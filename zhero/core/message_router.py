@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, get_args
 
 from .components import Components
 from .limits import Limits
@@ -22,6 +22,7 @@ from .schema.messages import (
     JobsTransferred,
     Message,
     NoWork,
+    PrimaryMessage,
     RecallJobs,
     ReplicaAck,
     ReportsAcked,
@@ -73,7 +74,7 @@ class MessageRouter:
             TransferJobs: components.transfers.handle_jobs,
             JobsTransferred: components.transfers.handle_transferred,
         }
-        return {
+        handlers: dict[type[Any], _Handler] = {
             PeerRequest: calls.handle_peer_request,
             PeerResponse: calls.handle_peer_response,
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
@@ -91,6 +92,9 @@ class MessageRouter:
             ReturnJobs: components.reports.handle_returned,
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
+        for kind in get_args(PrimaryMessage):
+            handlers[kind] = partial(components.placement.gate.deliver, handlers[kind])
+        return handlers
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Call `handler` for a message about membership or failover.

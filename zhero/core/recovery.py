@@ -28,9 +28,8 @@ from collections.abc import Sequence
 from ..errors import Bug
 from .api.routing import Routing
 from .dispatch.assignments import Assignments
-from .failover.owner import Ownership
-from .failover.rejoin import Rejoin
-from .failover.takeover import Takeover
+from .failover.placement import Placement
+from .jobs.lineage import log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .journal.writer import JournalWriter
@@ -39,7 +38,7 @@ from .membership.majority import Majority
 from .membership.member_list import MemberList
 from .replication.backup import Replica, Replicas
 from .replication.log import LocalShards, ShardLog
-from .replication.roles import Role
+from .replication.roles import BackupRole, Role
 from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined
 from .schema.events import Recovered
@@ -61,9 +60,7 @@ class Recovery:
         majority: Majority,
         replicas: Replicas,
         assignments: Assignments,
-        takeover: Takeover,
-        ownership: Ownership,
-        rejoin: Rejoin,
+        placement: Placement,
         journal: JournalWriter,
         routing: Routing,
         limits: Limits,
@@ -74,9 +71,10 @@ class Recovery:
         self._majority = majority
         self._replicas = replicas
         self._assignments = assignments
-        self._takeover = takeover
-        self._ownership = ownership
-        self._rejoin = rejoin
+        self._takeover = placement.takeover
+        self._responder = placement.responder
+        self._ownership = placement.ownership
+        self._rejoin = placement.rejoin
         self._journal = journal
         self._routing = routing
         self._limits = limits
@@ -94,7 +92,8 @@ class Recovery:
         for segment in contents.segments:
             shard = rebuild_shard(segment, self._limits)
             if segment.is_replica:
-                replica = Replica(shard, shard.last_index, segment.behind_ms, True, journaled_index=shard.last_index)
+                replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
+                replica.journaled_index = shard.last_index
                 self._replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
                     # The replica is not stored in any segment yet.
@@ -109,7 +108,6 @@ class Recovery:
                 else:
                     self._journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
-                self._takeover.expected[segment.shard_id] = None
                 continue
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
@@ -117,7 +115,7 @@ class Recovery:
             self._journal.attach(log, segment)
             self._rejoin.expect(log, shard.last_index - _count_restarts(segment))
             job_count += len(shard)
-        self._former_peers = contents.metadata.nodes
+        self._former_peers = self._responder.former_peers = contents.metadata.nodes
         self._journal.previous_metadata = contents.metadata
         self._majority.restore_voters(contents.metadata.nodes)
         delayed = contents.metadata.delayed
@@ -158,7 +156,6 @@ class Recovery:
         for shard_id in list(self._waiting_replicas):
             if self._resolve_replica(shard_id, has_timed_out=has_timed_out, now_ms=now_ms):
                 self._waiting_replicas.remove(shard_id)
-                self._takeover.expected.pop(shard_id, None)
         if self._ownership.owner is not None:
             self._ownership.awaits_previous_owner = False
 
@@ -172,13 +169,12 @@ class Recovery:
             False if the node must keep waiting for the primary to come back, and True otherwise.
         """
         replica = self._replicas.get(shard_id)
-        if replica is None:
+        if replica is None or replica.role is not BackupRole.RECOVERED:
             return True
         if shard_id.primary in self._member_list:
-            self._replicas.drop(shard_id)
+            self._takeover.drop(shard_id, now_ms)
             return True
         if has_timed_out:
-            replica.backups = [member.incarnation for member in self._member_list.others]
             self._takeover.start(shard_id, now_ms)
         return has_timed_out
 
@@ -235,7 +231,8 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
                 raise
     if segment.is_damaged:
         shard.last_index = 0
-        shard.lineage.known.clear()  # A job may be missing because of the damage, and not because it has finished.
+        # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
+        shard.lineage.known = dict.fromkeys([*map(log_id_of, _imported_sources(segment)), *shard.lineage.known], 0)
     shard.finished.clear()
     shard.moved_jobs.clear()
     return shard

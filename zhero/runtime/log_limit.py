@@ -16,6 +16,7 @@ from ..core.schema.events import (
     EngineEvent,
     FunctionMissing,
     JobFinished,
+    JobsHeld,
     JobsInDoubt,
     Joined,
     MajorityLost,
@@ -81,6 +82,7 @@ RATE_LIMITED_EVENTS = (
         TaskUnscheduled,
     ),
     TakeoverCompleted,
+    JobsHeld,
     JobsInDoubt,
 )
 

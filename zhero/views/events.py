@@ -352,7 +352,7 @@ def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
             return _member_event("owner_changed", owner, f"epoch {epoch}{', this node' if is_local else ''}")
         case engine_events.TakeoverCompleted(name, jobs):
             return NodeEvent("took_over", name, jobs)
-        case engine_events.JobsInDoubt(name, jobs):
+        case engine_events.JobsInDoubt(name, jobs) | engine_events.JobsHeld(name, jobs):
             return NodeEvent("doubtful", name, jobs)
         case engine_events.Degraded(jobs):
             return NodeEvent("degraded", jobs=jobs)

@@ -21,6 +21,7 @@ from ..core.schema.events import (
     JobMerged,
     JobQueued,
     JobRetried,
+    JobsHeld,
     JobsInDoubt,
     JobStarted,
     Joined,
@@ -68,6 +69,7 @@ ClusterEvent = (
     | JournalLate
     | JournalLost
     | JobsInDoubt
+    | JobsHeld
     | IdentityTaken
     | Joined
     | MajorityRegained
@@ -275,8 +277,13 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
             return (
                 logging.WARNING,
                 f"! jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on the "
-                "lost "
-                "node; they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`",
+                "lost node; they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`",
+            )
+        case JobsHeld(name, jobs):
+            return (
+                logging.WARNING,
+                f"! jobs held jobs={jobs} from={name}: the journal is older than the cluster's record of failovers, so "
+                "these jobs may already have run; decide with `zhero retry` or `zhero discard` (ID or --held)",
             )
         case Recovered(jobs, replicas):
             return logging.INFO, f"· journal recovered jobs={jobs} replicas={replicas}"

@@ -176,8 +176,12 @@ class JobCalls:
             self._change_dead_letter(caller, call.job, Revived)
 
     def discard(self, caller: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
-        """Delete a dead letter."""
-        self._change_dead_letter(caller, call.job, DeadLetterRemoved)
+        """Delete a dead letter, or cancel a job that waits for an operator's decision."""
+        log = self._shards.find_job(call.job)
+        if log is not None and log.shard.state(call.job) is JobState.DOUBTFUL:
+            self.cancel(caller, CancelJob(call.job), now_ms)
+        else:
+            self._change_dead_letter(caller, call.job, DeadLetterRemoved)
 
     def _change_dead_letter(self, caller: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
         log = self._shards.find_job(job)

@@ -211,14 +211,12 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
-        if shard_id.primary != sender:
-            return
         flow_control = self.flow_control
         flow_control.offered.pop(sender, None)
         returned: list[JobId] = []
         to_start: list[Run] = []
         specs, in_flight, queued, unacked = self._member_list.local.specs, self._in_flight, self._queued, self._unacked
-        is_fenced = shard_id in self.moves.destinations or shard_id in self._fenced
+        is_fenced = shard_id in self._fenced
         initial_capacity = capacity = self.free_capacity
         runs = message.runs
         if self._rejected:
@@ -245,11 +243,20 @@ class Assignments:
         if returned:
             self._remember_rejected(runs, returned)
             self._pending_work.assignments = True
-        if returned and shard_id not in self.moves.destinations:
             self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender)))
         wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if wants_slots and self.accepts_jobs:
             flow_control.waiting[sender] = None
+
+    def reject_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
+        """Drop the jobs that the former primary of a shard has assigned. The new primary learns that by asking."""
+        runs = message.runs
+        self.take_rejected([run.job for run in runs])
+        self._remember_rejected(runs, [run.job for run in runs])
+        self.flow_control.offered.pop(sender, None)
+        if self.accepts_jobs:
+            self.flow_control.waiting[sender] = None
+        self._pending_work.assignments = True
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
         """Remember that this worker sent the jobs in `returned` back to their primary without starting them."""
@@ -510,16 +517,10 @@ class Assignments:
                     assignments.append(ActiveAssignment(assignment.run, assignment.has_started, assignment.report))
         return assignments
 
-    def answer_recovery_query(
-        self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
-    ) -> None:
-        """Send the list of this worker's jobs from a shard to the member `to`, which is taking over that shard.
+    def answer_recovery_query(self, to: Incarnation, shard_id: ShardId, reply: ActiveAssignments) -> None:
+        """Send `reply`, with this worker's jobs from a shard, to the member `to`, which is taking over that shard.
 
         Afterwards, this worker rejects new jobs from the shard's old primary.
-
-        Args:
-            successor: The shard that has already taken over the jobs of `shard_id`, or None.
-            has_replica: Whether this node has a copy of the shard `successor`. See `ActiveAssignments` for details.
         """
         assignments = self.list_for_shard(shard_id)
         self._fenced[shard_id] = to
@@ -531,13 +532,12 @@ class Assignments:
                 200 + len(assignment.run.params) + len(assignment.run.checkpoint) + assignment.run.header.carried_bytes
                 for assignment in part
             )
-            self._outbox.send_reliable(
-                to,
-                ActiveAssignments(
-                    ref, part, successor, first + ASSIGNMENTS_PER_MESSAGE < len(assignments), has_replica
-                ),
-                size,
-            )
+            more = first + ASSIGNMENTS_PER_MESSAGE < len(assignments)
+            self._outbox.send_reliable(to, replace(reply, assignments=part, more=more), size)
+
+    def fenced_by(self, shard_id: ShardId) -> Incarnation | None:
+        """Return the member whose recovery query for a shard this node has answered last, or None."""
+        return self._fenced.get(shard_id)
 
     def unfence(self, shard_id: ShardId, requester: Incarnation) -> None:
         """Accept jobs from a shard again, because `requester` has cancelled its takeover of the shard."""

@@ -133,10 +133,6 @@ class Dispatcher:
         """Drop the state of a worker that is no longer a member."""
         self._workers.pop(incarnation, None)
 
-    def reset_after_rejoin(self, old: Incarnation) -> None:
-        """Drop the state of all workers after this node has rejoined, because the workers see it as a new member."""
-        self._workers.clear()
-
     # --- assigning ----------------------------------------------------------------------------------------------------
 
     def dispatch_single(self, now_ms: int) -> bool:

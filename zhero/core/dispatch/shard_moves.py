@@ -21,19 +21,23 @@ class ShardMoves:
     Attributes:
         destinations: The destination of each moved shard, oldest move first.
         partial: The moved shards whose destination has received the assigned jobs, but not yet all other jobs.
+        damaged: The shards that this node has merged from a damaged journal, so that they may lack jobs.
     """
 
-    __slots__ = ("destinations", "partial")
+    __slots__ = ("damaged", "destinations", "partial")
 
     def __init__(self) -> None:
         self.destinations: dict[ShardId, ShardId] = {}
         self.partial: dict[ShardId, None] = {}
+        self.damaged: set[ShardId] = set()
 
     def record(self, source: ShardId, destination: ShardId, *, is_partial: bool) -> ShardId:
         """Record that the jobs of shard `source` have moved to shard `destination`.
 
         Return the shard that has these jobs now. It differs from `destination` if that shard has moved too.
         """
+        if self.destinations.get(source) == destination and source not in self.partial:
+            is_partial = False  # Another member has already reported that the move is complete.
         self.destinations[source] = destination
         # Another member may already have reported that the destination has moved as well.
         current = self.resolve(source)
@@ -45,6 +49,7 @@ class ShardMoves:
             oldest = next(iter(self.destinations))
             del self.destinations[oldest]
             self.partial.pop(oldest, None)
+            self.damaged.discard(oldest)
         return current
 
     def resolve(self, shard_id: ShardId) -> ShardId:

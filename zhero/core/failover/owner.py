@@ -22,15 +22,12 @@ from ..limits import Limits
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
-from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.events import OwnerChanged
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
-from .handoff import Handoffs
-from .takeover import Takeover
 
 CLAIM_DELAY_MS = 3_000
 """How long the cluster must be without a leader before the oldest member makes itself the leader.
@@ -138,6 +135,11 @@ class Ownership:
         self._needs_announcement = True
         return self._shards.activate(log)
 
+    def create_for_handoff(self) -> ShardLog:
+        """Create a delayed shard that is not served, in order to hand jobs off to the leader."""
+        self._max_term += 1
+        return self._shards.activate(self.prepare_shard(self._max_term))
+
     def announce_if_new(self, now_ms: int) -> None:
         """If `become_owner` has just made this node the leader, announce the new leader to all members."""
         log = self._shards.delayed
@@ -161,7 +163,7 @@ class Ownership:
 
     def handle_announcement(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
         shard_id = message.shard_id
-        if shard_id.primary != sender or shard_id.name != "delayed":
+        if shard_id.name != "delayed":
             return
         local_log = self._shards.delayed
         is_outranked = (
@@ -169,11 +171,8 @@ class Ownership:
             and local_log.primary == self._member_list.local.incarnation
             and self._outranks(local_log.id, shard_id)
         )
-        # Reply even if the announced shard has moved. The sender may not know that, and would remain a second leader.
         if local_log is not None and is_outranked:
             self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
-        if shard_id in self._moved:
-            return  # sent before a handoff; messages from different members arrive in any order
         self._announced[sender] = shard_id
         self._max_term = max(self._max_term, shard_id.term)
         if not is_outranked and (
@@ -239,51 +238,24 @@ class Ownership:
 
     # --- election -----------------------------------------------------------------------------------------------------
 
-    def process_pending(self, takeover: Takeover, transfer: Handoffs, replicas: Replicas, now_ms: int) -> None:
-        """Advance the election of the leader that manages the delayed queue.
+    def process_pending(self, now_ms: int, *, has_replica: bool) -> None:
+        """If no leader is known, announce this node's delayed shard, or create an empty one when that is allowed.
 
-        If there is no leader, this node can become the leader. If there are two leaders and the other one has
-        precedence, this node hands the queue off. If the leader's event loop is blocked, this node can take the queue
-        over.
+        Args:
+            has_replica: Whether this node has a replica of a delayed shard that has lost its primary.
         """
-        local, log = self._member_list.local, self._shards.delayed
+        log = self._shards.delayed
         self._pending_claim_at_ms = None
-        if not local.join_number:
+        if self._delayed_shard_id is not None:
             return
-        current = self._delayed_shard_id
         if log is not None:
-            must_yield = current is not None and current != log.id and current.primary in self._member_list
-            if must_yield and log.role is Role.SERVING and current is not None and current.primary != local.incarnation:
-                transfer.hand_off(log, current.primary, now_ms)
-            elif (
-                current is None
-                and not self._needs_announcement
-                and log.role is Role.SERVING
-                and log.primary == local.incarnation
-            ):
-                self.resume(now_ms)  # the other owner died before the handoff
-        elif current is None:
-            if self._may_claim(now_ms) and not takeover.is_pending("delayed"):
-                self.become_owner(self._max_term + 1)
-                self.announce_if_new(now_ms)
-            elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
-                self._pending_claim_at_ms = self._claim_at_ms()
-        elif current.primary != local.incarnation:
-            owner = self._member_list.get(current.primary)
-            if owner is not None and owner.is_lagging and owner.loop_lag_ms >= SUPERSEDE_AFTER_MS:
-                self._supersede(current, takeover, replicas, now_ms)
-
-    def _supersede(self, current: ShardId, takeover: Takeover, replicas: Replicas, now_ms: int) -> None:
-        replica = replicas.get(current)
-        if replica is None or takeover.is_pending("delayed"):
-            return
-        candidates = [
-            incarnation
-            for incarnation in replica.backups
-            if (member := self._member_list.get(incarnation)) is not None and not member.is_lagging
-        ]
-        if candidates and candidates[0] == self._member_list.local.incarnation:
-            takeover.start(current, now_ms)
+            if log.role is Role.SERVING and not self._needs_announcement:
+                self.resume(now_ms)  # The other owner died before the handoff.
+        elif self._may_claim(now_ms) and not has_replica:
+            self.become_owner(self._max_term + 1)
+            self.announce_if_new(now_ms)
+        elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
+            self._pending_claim_at_ms = self._claim_at_ms()
 
     def _claim_at_ms(self) -> int:
         return self._ownerless_since_ms + CLAIM_DELAY_MS if self._member_list.peers else 0

@@ -1,13 +1,7 @@
 """Coordination of the failover protocols, which together give each shard exactly one primary.
 
-- `recovery_query.py` asks all members which jobs of a shard they hold.
-- `takeover.py` takes over the shard of a dead primary from a replica.
-- `handoff.py` moves a shard from a live primary to a successor.
-- `rejoin.py` checks whether a node that was away is still the primary of its shards.
-- `owner.py` elects the leader (the *owner*) that manages the delayed queue.
-
 This module sets the order in which the protocols run. It also handles the events that concern several of them: a member
-departs, this node rejoins, or a shard moves.
+joins or departs, this node rejoins or stalls, or a shard moves.
 """
 
 from __future__ import annotations
@@ -15,254 +9,234 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..dispatch.assignments import Assignments
-from ..dispatch.dispatcher import Dispatcher
-from ..dispatch.dispositions import Dispositions
 from ..jobs.lineage import log_id_of
-from ..limits import Limits
-from ..membership.majority import Majority
-from ..membership.member_list import DepartedMember, Member, MemberList
-from ..replication.backup import Replicas
-from ..replication.log import LocalShards, ShardLog
-from ..replication.primary import Replicator
-from ..replication.roles import Role
-from ..schema.effects import Outbox
-from ..schema.ids import NodeId
-from ..schema.members import Incarnation, ShardId
+from ..membership.lifecycle import Stage
+from ..membership.member_list import DepartedMember, Member
+from ..replication.log import ShardLog
+from ..replication.roles import BackupRole, Role
+from ..schema.gossip import LINEAGE_PROTOCOL
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
     ActiveAssignments,
     HandoffAccepted,
     HandoffChunk,
     HandoffRefused,
+    KnownLogs,
     OwnerAnnouncement,
     QueryAssignments,
     ReplicaPosition,
     ShardMoved,
 )
 from ..schema.timestamps import earliest
+from .context import FailoverContext
+from .duplicates import Duplicates
+from .gate import FencingGate
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
-from .owner import VERIFY_AFTER_PAUSE_MS, Ownership
-from .reconcile import reassign_after_rejoin, requeue_jobs_of
+from .offers import Offers
+from .owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS, Ownership
+from .query_replies import QueryResponder
 from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
+from .replica_import import ReplicaImports
+from .salvage import Salvage
 from .takeover import Takeover
+from .workers import adopt_late_reply, release_worker
+
+ANNOUNCED_MAX_COUNT = 100
+"""The maximum number of recent moves of each kind of shard that this node announces to a new member."""
 
 
 class Placement:
-    """Runs the failover protocols of one node.
+    """The component that runs the failover protocols of one node.
 
     Args:
         on_owner_changed: Called when this node or another member has become the leader that manages the delayed queue.
         on_handed_off: Called with each local shard that a successor has accepted.
         on_resumed: Called with a local shard when this node starts serving the shard again after an interruption.
+
+    Attributes:
+        skips_graceful_leavers: Whether this node is leaving, and its journal keeps the replicas of members that left.
     """
 
     def __init__(
         self,
-        member_list: MemberList,
-        shards: LocalShards,
-        majority: Majority,
-        replicas: Replicas,
-        assignments: Assignments,
-        replication: Replicator,
-        dispatcher: Dispatcher,
-        dispositions: Dispositions,
-        limits: Limits,
-        outbox: Outbox,
+        context: FailoverContext,
         on_owner_changed: Callable[[int], None],
         on_handed_off: Callable[[ShardLog, int], None],
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._replicas = replicas
-        self._assignments = assignments
-        self._dispatcher = dispatcher
+        self._context = context
+        self._members = context.members
+        self._shards = context.shards
+        self._moves = context.moves
+        self.skips_graceful_leavers = False
+        self.gate = FencingGate(context)
         self.ownership = Ownership(
-            member_list, shards, majority, limits, outbox, assignments.moves.destinations, on_owner_changed
+            *(context.members, context.shards, context.majority, context.limits, context.outbox),
+            context.moves.destinations,
+            on_owner_changed,
         )
-        self._queries = RecoveryQueries(member_list, assignments, outbox)
-        self.takeover = Takeover(
-            *(member_list, shards, majority, replicas, assignments, self._queries, outbox),
-            self.ownership.become_owner,
-            dispositions.handle_reports,
-        )
-        self.handoffs = Handoffs(
-            *(member_list, shards, assignments, replication, replicas, self.takeover, outbox),
-            self._choose_target,
-            self.ownership.prepare_shard,
-            dispatcher.return_unsent,
-            on_handed_off,
-        )
-        self.rejoin = Rejoin(
-            *(
-                member_list,
-                shards,
-                assignments,
-                self._queries,
-                replication,
-                self.takeover,
-                self.handoffs,
-                majority,
-                limits,
-            ),
-            outbox,
-            dispatcher.return_unsent,
-            on_resumed,
-        )
-        self._in_doubt = InDoubtJobs(member_list, shards)
+        queries = self._queries = RecoveryQueries(context)
+        imports = self.imports = ReplicaImports(context, self.ownership)
+        self.takeover = Takeover(context, queries, imports)
+        self.handoffs = Handoffs(context, imports, on_handed_off)
+        self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
+        self.rejoin = Rejoin(context, queries, self.takeover, imports, self.handoffs, on_resumed)
+        self.responder = QueryResponder(context, self.takeover, imports, self.rejoin)
+        self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
+        self._duplicates = Duplicates(context, self.handoffs)
+        self._in_doubt = InDoubtJobs(context.members, context.shards)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             ReplicaPosition: self.takeover.handle_replica_position,
-            QueryAssignments: self._handle_recovery_query,
-            ActiveAssignments: self._queries.handle_reply,
+            QueryAssignments: self.responder.handle_query,
+            ActiveAssignments: self._handle_query_reply,
             ShardMoved: self._handle_shard_moved,
+            KnownLogs: self._duplicates.handle_known_logs,
             OwnerAnnouncement: self.ownership.handle_announcement,
             HandoffChunk: self._handle_chunk,
             HandoffAccepted: self.handoffs.handle_accepted,
             HandoffRefused: self.handoffs.handle_refused,
         }
 
+    def is_moving(self, job: JobId) -> bool:
+        """Return whether the job is in a shard that is between two primaries. A request for it must then be retried."""
+        return (
+            any(job in log.shard for log in self._shards if log.role is not Role.SERVING)
+            or any(offer.contains_job(job) for offer in self.offers.pending.values())
+            or self.takeover.contains_job(job)
+        )
+
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def handle_joined(self, now_ms: int) -> None:
-        """Start the leader election after this node has joined the cluster."""
-        self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
-
     def handle_member_added(self, member: Member) -> None:
-        """Inform a new member about the elected leader, and about the shards that have moved between nodes."""
+        """Inform a new member about the leader, and about the recent moves of shards to and from this node."""
         self.ownership.handle_member_added(member)
-        self.handoffs.announce_imports(member.incarnation)
+        # After a restart or a network partition, the member might still regard a former primary as current.
+        local, moves = self._members.local.incarnation, self._moves
+        for name in ("own", "delayed"):
+            log = self._shards.of_kind(name)
+            served_id = log.id if log is not None and log.role is Role.SERVING else None
+            sources = [
+                source
+                for source in moves.destinations
+                if source.name == name
+                and source not in moves.partial
+                and (moves.resolve(source) == served_id or (name == "own" and source.primary.node == local.node))
+            ]
+            for source in sources[-ANNOUNCED_MAX_COUNT:]:
+                self._context.outbox.send_reliable(member.incarnation, ShardMoved(source, moves.resolve(source)))
 
     def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
-        """Requeue the jobs of a member that has died or left, and start to take over the member's shards.
-
-        If the same process has already rejoined under a new incarnation, it keeps the jobs that it is running.
-        """
-        incarnation = departed.info.incarnation
+        """Requeue the jobs of a member that has died or left, and start to take over the member's shards."""
+        context, incarnation = self._context, departed.info.incarnation
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
-        current = self._member_list.current_incarnation(incarnation)
-        self._assignments.forget_primary(incarnation, current)
-        self._dispatcher.forget_member(incarnation)
+        self.offers.handle_member_removed(incarnation)
+        context.assignments.forget_primary(incarnation, self._members.current_incarnation(incarnation))
+        context.dispatcher.forget_member(incarnation)
         for log in self._shards:
-            if log.role is not Role.SERVING:
-                continue
-            if current is None:
-                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))
-            else:
-                reassign_after_rejoin(log, incarnation, current)
-        self.takeover.handle_member_removed(departed, now_ms)
+            if log.role is Role.SERVING:
+                release_worker(context, log, incarnation, now_ms)
+        # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
+        # without a successor: then all nodes are stopping, and a takeover would put its jobs into several journals.
+        if not (self.skips_graceful_leavers and departed.state is MemberState.LEFT):
+            for shard_id in context.replicas.shards_of(incarnation):
+                self.takeover.start(shard_id, now_ms)
 
-    def reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
-        """Reset the failover protocols after this node has rejoined under a new incarnation.
-
-        The caller must then call `Rejoin.start_after_rejoin`.
-        """
-        self.takeover.finish_imports(now_ms)
-        self._assignments.reset_after_rejoin(previous)
-        self._dispatcher.reset_after_rejoin(previous)
-        self.handoffs.reset_after_rejoin()
-        self._queries.reset_after_rejoin()
-        self.takeover.reset_after_rejoin()
+    def handle_rejoined(self, previous: Incarnation, now_ms: int) -> None:
+        """Start all failovers again after this node has rejoined, because the messages in transit are lost."""
+        self.imports.finish(now_ms)
+        self._queries.cancel_all()
+        self.offers.pending.clear()
+        self.responder.deferred.clear()
+        self.takeover.restart_all(now_ms)
+        self.rejoin.start_after_rejoin(previous, now_ms)
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
-        """Adjust the failover protocols after this process was suspended or stalled for `paused_ms`.
-
-        Returns:
-            True if this node was the leader, and has started to check whether a backup has taken over the delayed
-            queue.
-        """
+        """Adjust the protocols after this process was stalled. Return whether it must verify that it is the leader."""
         self._queries.extend_after_pause(paused_ms, now_ms)
+        self.offers.handle_pause()
         log = self._shards.delayed
-        if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role is not Role.SERVING:
+        if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role not in (Role.SERVING, Role.VERIFYING):
             return False
-        self.rejoin.verify(log, now_ms)
+        self.rejoin.verify(log, now_ms)  # The replies to an earlier query are outdated too.
         return True
 
-    # --- shards -------------------------------------------------------------------------------------------------------
+    # --- messages -----------------------------------------------------------------------------------------------------
 
     def _handle_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
-        if message.into == message.shard_id:
-            self._assignments.unfence(message.shard_id, sender)
+        shard_id, moves = message.shard_id, self._moves
+        if message.into == shard_id:
+            self._context.assignments.unfence(shard_id, sender)
             return
         # Keep the replicas of this node's own earlier shards: its recovery queries will decide what happens to them.
-        if message.shard_id.primary.node != self._member_list.local.incarnation.node and not message.more:
-            self.takeover.drop(message.shard_id, now_ms)
-        if self.handoffs.detect_duplicate(sender, message):
+        if shard_id.primary.node != self._members.local.incarnation.node and not message.more:
+            self.takeover.drop(shard_id, now_ms)
+        current, own = moves.resolve(shard_id), self._shards.own
+        if current != shard_id and current == own.id != moves.resolve(message.into):
+            # Both nodes have merged the shard. An older member reports that with this message instead of `KnownLogs`.
+            if (self._members.members[sender].protocol or 0) < LINEAGE_PROTOCOL and sender == message.into.primary:
+                self._duplicates.handle_known_logs(sender, KnownLogs(message.into, [log_id_of(shard_id)]), now_ms)
             return
-        local_log = self._shards.get(message.shard_id)
-        self._assignments.handle_shard_moved(message)
+        served = self._shards.get_active(shard_id)
+        self._context.assignments.handle_shard_moved(message)
         if not message.more:
-            self.ownership.handle_shard_moved(
-                message.shard_id, self._assignments.moves.resolve(message.shard_id), now_ms
-            )
-        if local_log is not None and local_log.role is Role.SERVING:
-            # Another node has taken over a shard that this node still serves. Either this node's event loop was
-            # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
-            # newer.
-            self.handoffs.hand_off(local_log, message.into.primary, now_ms)
+            self.ownership.handle_shard_moved(shard_id, moves.resolve(shard_id), now_ms)
+        if served is not None:  # Step down. The local copy may be newer, so the new primary merges it.
+            self.handoffs.hand_off(served, message.into.primary, now_ms)
 
-    def _handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
-        self._recall_move(sender, message)
-        if self.rejoin.claim_shard(sender, message):
-            self._assignments.answer_recovery_query(
-                sender, message.ref, message.shard_id, message.shard_id, has_replica=True
-            )
-        else:
-            self.takeover.handle_recovery_query(sender, message, now_ms)
-
-    def _recall_move(self, sender: Incarnation, query: QueryAssignments) -> None:
-        """If the shard in `query` was merged into a local shard, add that move to the table of shard moves."""
-        # The table has only the moves that were announced while this node was running. But each shard records which
-        # shards were merged into it, and that record is handed off with the shard. It still shows the move after every
-        # node that saw the takeover has been replaced.
-        shard_id, moves = query.shard_id, self._assignments.moves
-        log = self._shards.own if shard_id.name == "own" else self._shards.delayed
-        if log is None or log.id == shard_id or shard_id in moves.destinations:
-            return
-        index = log.shard.lineage.known.get(log_id_of(shard_id))
-        # A backup drops its replica if the shard has moved, so it must take over if it has later entries.
-        if index is None or (sender.node != shard_id.primary.node and query.next_index > index + 1):
-            return
-        is_recovered = log.primary.boot != self._member_list.local.incarnation.boot
-        moves.record(shard_id, self.rejoin.next_shard_id(log.id) if is_recovered else log.id, is_partial=False)
+    def _handle_query_reply(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
+        timed_out = self._queries.handle_reply(sender, message)
+        if timed_out is not None:
+            self.imports.finish(now_ms, timed_out.shard_id)
+            adopt_late_reply(self._context, timed_out, sender, now_ms)
 
     def _handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
         if message.last_index:
             self.rejoin.returned_shards.handle_chunk(sender, message)
         else:
-            self.handoffs.handle_chunk(sender, message, now_ms)
+            self.offers.handle_chunk(sender, message, now_ms)
 
-    def _choose_target(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
-        """Return the local shard that must receive the jobs of an incoming shard, or None to refuse the handoff.
-
-        Args:
-            prepared: A partly built shard for the delayed queue. It is used if this node is not the leader yet.
-        """
-        if shard_id.name == "own":
-            return self._shards.own
-        if self._shards.delayed is None and self.ownership.delayed_shard_id not in (None, shard_id):
-            return None
-        return self.ownership.become_owner(shard_id.term + 1, prepared)
-
-    # --- time -----------------------------------------------------------------------------------------------------
+    # --- pending work -------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
         """Advance all failover protocols. The caller must then call `Ownership.announce_if_new`."""
-        self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
-        self.takeover.process_pending(now_ms)
-        self.rejoin.process_pending(now_ms)
-        self._queries.process_pending(now_ms)
-        self.handoffs.process_pending(now_ms)
+        if self._members.lifecycle.stage is not Stage.LEFT:
+            self.elect_owner(now_ms)
+            self.imports.process_pending(now_ms)
+            self.responder.process_pending(now_ms)
+            self.takeover.process_pending(now_ms)
+            self.rejoin.process_pending(now_ms)
+            self._salvage.process_pending(now_ms)
+            self._queries.process_pending(now_ms)
+        self.offers.process_pending(now_ms)
+        self._duplicates.process_pending(now_ms)
         self._in_doubt.process_pending(now_ms)
 
-    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node.
+    def elect_owner(self, now_ms: int) -> None:
+        """Hand the delayed shard off to a better leader, or take it over from a blocked one, or create it."""
+        if not self._members.local.join_number:
+            return
+        self.ownership.process_pending(now_ms, has_replica=self.takeover.is_pending("delayed"))
+        current, log = self.ownership.delayed_shard_id, self._shards.delayed
+        owner = None if current is None else self._members.get(current.primary)
+        if current is None or owner is None or owner is self._members.local:
+            return
+        if log is not None:
+            if log.role is Role.SERVING:
+                self.handoffs.hand_off(log, owner.incarnation, now_ms)
+        elif owner.is_lagging and owner.loop_lag_ms >= SUPERSEDE_AFTER_MS and not self.takeover.is_pending("delayed"):
+            replica = self._context.replicas.get(current)
+            backups = [] if replica is None or replica.role is BackupRole.OFFERED else replica.backups
+            responsive = [item for item in map(self._members.get, backups) if item is not None and not item.is_lagging]
+            if responsive and responsive[0] is self._members.local:
+                self.takeover.start(current, now_ms)
 
-        A cycle in these pairs would be a deadlock.
-        """
-        local_node = self._member_list.local.incarnation.node
+    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
+        """Return a `(waiting node, awaited node)` pair for each blocked failover. A cycle would be a deadlock."""
+        local_node = self._members.local.incarnation.node
         outgoing = [(local_node, other) for other in self.rejoin.awaited_nodes()]
         return outgoing + [(other, local_node) for other in self.takeover.blocked_nodes()]
 
@@ -271,19 +245,23 @@ class Placement:
         """Whether every shard has its primary, so that `process_pending` has nothing to do."""
         return (
             self.ownership.is_idle
+            and self._shards.own.role is Role.SERVING
             and self.takeover.is_idle
-            and self.handoffs.is_idle
+            and self._salvage.is_idle
             and self._queries.is_idle
             and self._in_doubt.is_idle
-            and not self._shards.has_role(Role.VERIFYING)
+            and not (self.offers.pending or self.responder.deferred)
         )
 
     def deadline_ms(self) -> int | None:
+        if self._members.lifecycle.stage is Stage.LEFT:
+            return None
         return earliest(
             self._queries.deadline_ms(),
             self.takeover.deadline_ms(),
+            self.imports.deadline_ms(),
             self.ownership.deadline_ms(),
-            self.handoffs.deadline_ms(),
+            self.offers.check_at_ms,
             self.rejoin.deadline_ms(),
             self._in_doubt.deadline_ms(),
         )

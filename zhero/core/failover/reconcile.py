@@ -18,41 +18,30 @@ Every change is appended to the target's log, so the target's backups apply the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from ..dispatch.occurrences import drop_silently, is_superseded
+from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (
     Adopted,
-    DeadLettered,
     Done,
     DoubtCleared,
     Imported,
-    Orphaned,
     Replaced,
     RetryAt,
     Revived,
-    Unassigned,
-    WorkerRejoined,
 )
 from ..schema.ids import JobId, NodeId
-from ..schema.members import Incarnation, MemberState, ShardId
-from ..schema.messages import ActiveAssignment
+from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
-from ..schema.validation import is_valid_chunk
-from ..schema.values import Failure, JobState, Outcome, Status
+from ..schema.values import JobState, Outcome, Status
 from .job_merge import merge_cancel_requests, merge_changes, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
-POISON_KILLS = 3
-"""A job becomes a dead letter after this many members have died while running it."""
 _LOST = Outcome(Status.LOST)
-_SKIPPED = Outcome(Status.SKIPPED)
 _WAITING = (JobState.READY, JobState.DELAYED)
-_NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
-_LIVE = (*_NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
+NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
+_LIVE = (*NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 """The statuses of a failed attempt that can make the job a dead letter."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
@@ -89,7 +78,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     _finish_jobs(log, finished, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
     forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
-    drop_silently(log, [job for job in forgotten if shard.state(job) in _NOT_STARTED and not _is_child_job(shard, job)])
+    drop_silently(log, [job for job in forgotten if shard.state(job) in NOT_STARTED and not _is_child_job(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
     drop_silently(log, [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING])
     progress: list[JobProgress] = []
@@ -106,8 +95,8 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
             progress.append(newer)
         if record.is_completed_step and shard.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary)
-        elif record.worker is not None and shard.state(record.job) in _NOT_STARTED:
-            _set_step_params(log, record.job, record.params)
+        elif record.worker is not None and shard.state(record.job) in NOT_STARTED:
+            set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
     merge_cancel_requests(log, chunk.records)
     merge_transfers(log, chunk.records)
@@ -145,12 +134,12 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> None:
     """Mark a local workflow step as succeeded, because it has succeeded in the shard that is being merged in."""
     assert record.outcome is not None
-    if log.shard.state(record.job) in _NOT_STARTED:
+    if log.shard.state(record.job) in NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
     log.append(RetryAt(record.job, record.outcome, record.due_at_ms, uses_retry=False))
 
 
-def _set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
+def set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
     """Set the arguments of a waiting workflow step, because another primary has already started the same step.
 
     `params` includes the results of the earlier steps.
@@ -250,131 +239,3 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
 def _is_child_job(shard: Shard, job: JobId) -> bool:
     record = shard.records.get(job)
     return record is not None and bool(record.parent)
-
-
-def adopt_reported(
-    log: ShardLog,
-    worker: Incarnation,
-    assignments: Sequence[ActiveAssignment],
-    expected_jobs: Sequence[JobId],
-    source: ShardId,
-    now_ms: int,
-) -> None:
-    """Update a shard after a failover, so that the shard matches the jobs that `worker` has reported.
-
-    `assignments` is the worker's complete list of the jobs that it received from the old shard `source`.
-
-    Args:
-        expected_jobs: The jobs that are assigned to the worker according to `source`. If the worker does not list such
-            a job, the job never reached the worker, and is requeued.
-    """
-    shard = log.shard
-    reported = {assignment.run.job: assignment for assignment in assignments}
-    for job in expected_jobs:
-        record = shard.records.get(job)
-        if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
-            if record.cancel_requested:
-                log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
-            else:
-                log.append(Unassigned([job]))
-    for job, assignment in reported.items():
-        state = shard.state(job)
-        record = shard.records.get(job)
-        if record is not None and assignment.report is not None and record.attempt >= assignment.run.attempt:
-            continue  # the result of this run is already known
-        if job in shard.steps.completed:
-            continue
-        if state in _NOT_STARTED:
-            _set_step_params(log, job, assignment.run.params)
-            log.append(Adopted([job], [assignment.run.attempt], worker))
-        elif (
-            state is JobState.ABSENT
-            and not shard.is_gone(job)
-            and is_valid_chunk(chunk := _chunk_of(assignment, worker))
-        ):
-            log.append(Imported(source, chunk))
-
-
-def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
-    """Wrap a job that a worker has reported in a `Chunk`, so that the job can be added to a shard.
-
-    This is needed after a failover if the new primary does not have the job. Either the job had no replicas, or it was
-    assigned on the other side of a network partition.
-    """
-    run = assignment.run
-    record = JobRecord(
-        run.job, run.header, run.params, run.enqueued_at_ms, JobState.ASSIGNED, run.attempt, run.tries - 1
-    )
-    record.worker, record.checkpoint = worker, run.checkpoint
-    if run.header.scope == "all":
-        record.target = worker  # an assigned job of scope "all" is a child job, pinned to its worker
-    return Chunk(records=[record])
-
-
-def requeue_jobs_of(
-    log: ShardLog,
-    incarnation: Incarnation,
-    now_ms: int,
-    *,
-    final_state: MemberState | None,
-    is_progress_unknown: bool = False,
-) -> None:
-    """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
-
-    Args:
-        final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
-        is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
-    """
-    shard = log.shard
-    for children in list(shard.broadcasts.values()):
-        child_records = [shard.record_of(child) for child, member in children.pending.items() if member == incarnation]
-        # A broadcast that reaches a member as it leaves has not failed.
-        outcomes = [
-            _SKIPPED if final_state is MemberState.LEFT and not record.attempt else _LOST for record in child_records
-        ]
-        if child_records:
-            log.append(Done([record.job for record in child_records], outcomes, now_ms))
-    revived = [
-        record.job for record in shard.records.values() if record.target == incarnation and record.state in _WAITING
-    ]
-    if revived:
-        log.append(Done(revived, [_LOST] * len(revived), now_ms))
-    if incarnation not in shard.assigned_counts:
-        return
-    requeued: list[JobId] = []
-    killed: list[JobId] = []
-    for record in [record for record in shard.records.values() if record.worker == incarnation]:
-        may_have_killed = final_state is MemberState.DEAD and (is_progress_unknown or record.state is JobState.RUNNING)
-        if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
-            log.append(Done([record.job], [_LOST], now_ms))
-        elif record.cancel_requested:
-            log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
-        elif may_have_killed and record.crash_count + 1 >= POISON_KILLS:
-            log.append(DeadLettered(record.job, _poison_outcome(record), now_ms))
-        else:
-            requeued.append(record.job)
-            if may_have_killed:
-                killed.append(record.job)
-    if requeued:
-        log.append(Orphaned(requeued, killed))
-
-
-def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
-    """Transfer a member's jobs from its `previous` incarnation to its `current` one after the member has rejoined.
-
-    This covers the jobs that are assigned to the member or reserved for it.
-    """
-    shard = log.shard
-    if previous in shard.assigned_counts or previous in pinned_members(shard):
-        log.append(WorkerRejoined(previous, current))
-
-
-def pinned_members(shard: Shard) -> set[Incarnation]:
-    """Return the members that have jobs reserved for them in the shard. Broadcasts create such jobs."""
-    members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
-    return members | {record.target for record in shard.records.values() if record.target is not None}
-
-
-def _poison_outcome(record: JobRecord) -> Outcome:
-    message = f"{POISON_KILLS} members died while running this job ({record.attempt} attempts); it will not run again"
-    return Outcome(Status.CRASHED, b"", Failure("Poisoned", message))

@@ -14,25 +14,24 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..dispatch.assignments import Assignments
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
-from ..limits import Limits
-from ..membership.majority import Majority
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
-from ..replication.primary import Replicator
+from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.effects import Outbox
 from ..schema.entries import Imported, PrimaryRejoined
-from ..schema.ids import JobId, NodeId
+from ..schema.events import JobsHeld
+from ..schema.ids import NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
+from .context import FailoverContext
+from .forgotten import hold_jobs
 from .handoff import Handoffs
 from .recovery_query import RecoveryQueries, RecoveryQuery
+from .replica_import import ReplicaImports
 from .returns import ReturnedShard, ReturnedShards
 from .takeover import Takeover
+from .workers import adopt_query_result, requeue_orphans
 
 QUERY_RETRY_MS = 250
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000
@@ -64,39 +63,30 @@ class Rejoin:
     """The component that resumes or hands off each shard whose role is VERIFYING.
 
     Args:
-        before_freeze: Called with a shard just before the node stops serving it.
         on_resumed: Called with each shard that this node serves again, under its new id.
     """
 
     def __init__(
         self,
-        member_list: MemberList,
-        shards: LocalShards,
-        assignments: Assignments,
+        context: FailoverContext,
         queries: RecoveryQueries,
-        replication: Replicator,
         takeover: Takeover,
+        imports: ReplicaImports,
         handoffs: Handoffs,
-        majority: Majority,
-        limits: Limits,
-        outbox: Outbox,
-        before_freeze: Callable[[ShardLog, int], None],
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
-        self._member_list = member_list
-        self._majority = majority
-        self._shards = shards
-        self._assignments = assignments
-        self._moves = assignments.moves
+        self._context = context
+        self._member_list = context.members
+        self._majority = context.majority
+        self._shards = context.shards
+        self._moves = context.moves
         self._queries = queries
-        self._replication = replication
         self._takeover = takeover
+        self._imports = imports
         self._handoffs = handoffs
-        self._outbox = outbox
-        self._before_freeze = before_freeze
         self._on_resumed = on_resumed
         self._verifications: dict[ShardLog, _Verification] = {}
-        self.returned_shards = ReturnedShards(member_list, limits)
+        self.returned_shards = ReturnedShards(context.members, context.limits)
         self.is_takeover_imminent = False  # another node is trying to take over a shard from the journal
 
     def expect(self, log: ShardLog, last_index: int) -> None:
@@ -122,7 +112,7 @@ class Rejoin:
     def _verify_under_new_incarnation(self, log: ShardLog, now_ms: int, *, restarted: bool) -> None:
         self._step_down(log, now_ms)
         log.append(PrimaryRejoined(self._member_list.local.incarnation, restarted))
-        self._replication.restart(log)
+        self._context.replication.restart(log)
         self.process_pending(now_ms)
 
     def verify(self, log: ShardLog, now_ms: int) -> None:
@@ -133,9 +123,10 @@ class Rejoin:
     def _step_down(self, log: ShardLog, now_ms: int) -> None:
         self._verifications.setdefault(log, _Verification(log.last_index))
         if log.role is Role.SERVING:
-            self._takeover.finish_imports(now_ms)
-            self._before_freeze(log, now_ms)
+            self._imports.finish(now_ms)
+            self._context.dispatcher.return_unsent(log, now_ms)
         log.become(Role.VERIFYING)
+        self._queries.cancel(log.id)
 
     def process_pending(self, now_ms: int) -> None:
         """Send the queries that are due. With `partition="majority"`, they wait until a majority is reachable."""
@@ -148,8 +139,11 @@ class Rejoin:
             verification = self._verifications.setdefault(log, _Verification(log.last_index))
             if verification.retry_at_ms is None or now_ms >= verification.retry_at_ms:
                 verification.retry_at_ms = None
-                next_index = self._durable_index(log) + 1
-                self._queries.start(log.id, self._handle_result, self._takeover.handle_late_reply, now_ms, next_index)
+                # Only a backup can replace a live leader. It may have done so just before its own loop was blocked.
+                required = log.backups if log.name == "delayed" else ()
+                self._queries.start(
+                    log.id, self._handle_result, now_ms, self._durable_index(log) + 1, required=required
+                )
 
     def deadline_ms(self) -> int | None:
         """Return the next time at which this node repeats a query about one of its shards, or None."""
@@ -183,18 +177,21 @@ class Rejoin:
         log.become(Role.PREPARING)
         local = self._member_list.local.incarnation
         is_restarted = log.primary.boot != local.boot
+        if is_restarted and query.is_forgotten and (held_count := hold_jobs(log)):
+            self._context.outbox.emit(JobsHeld(self._member_list.local.info.name, held_count))
         is_taken_over = destination.primary in self._member_list and destination.primary != local
         if is_taken_over and (
             is_restarted or log.primary == local or not self._wins_mutual_takeover(destination.primary)
         ):
             if is_restarted:
                 # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
-                self._takeover.requeue_orphans(log, now_ms, only_node=local.node)
+                requeue_orphans(self._context, log, now_ms, only_node=local.node)
             self._handoffs.hand_off(log, destination.primary, now_ms)
             return
         self._resume(log, query, now_ms)
-        if successor is not None:  # Import at once, because the replica is newer than the resumed shard.
-            self._takeover.start_waiting_import(successor, now_ms)
+        # Import at once, because the replica is newer than the resumed shard.
+        if successor is not None and self._takeover.is_waiting(successor):
+            self._takeover.start_import(successor, now_ms)
 
     def _query_again(self, log: ShardLog, successor: ShardId | None, now_ms: int) -> None:
         verification = self._verifications[log]
@@ -205,7 +202,7 @@ class Rejoin:
             verification.waiting_since_ms = now_ms
         verification.successor = successor
         if now_ms - verification.waiting_since_ms >= ANNOUNCE_SUCCESSOR_AFTER_MS:
-            self._takeover.broadcast(ShardMoved(log.id, successor))
+            self._context.broadcast(ShardMoved(log.id, successor))
 
     def _durable_index(self, log: ShardLog) -> int:
         """Return the index of the last entry of a local shard that is safely stored, or 0 if there is none."""
@@ -243,9 +240,9 @@ class Rejoin:
             log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
         log.append(PrimaryRejoined(self._member_list.local.incarnation, restarted=True))
         if restored_id != old_log.id:
-            self._assignments.handle_shard_moved(ShardMoved(old_log.id, restored_id))
+            self._context.assignments.handle_shard_moved(ShardMoved(old_log.id, restored_id))
         if old_next_id != new_next_id:
-            self._assignments.handle_shard_moved(ShardMoved(old_next_id, new_next_id))
+            self._context.assignments.handle_shard_moved(ShardMoved(old_next_id, new_next_id))
         old_log.release_all()
         self._verifications[log] = _Verification(returned.last_index, log.last_index, now_ms + QUERY_RETRY_MS)
         log.become(Role.VERIFYING)
@@ -278,7 +275,7 @@ class Rejoin:
         # To avoid a deadlock, do not wait if the other node is waiting for this node. That happens in two cases:
         # - This node is about to take over `successor`, because this node has a better replica.
         # - The two nodes took over each other's shards, and this node has the higher node id.
-        return not (self._takeover.has_query_result(successor) or (is_mutual and local > successor.primary.node))
+        return not (self._takeover.is_waiting(successor) or (is_mutual and local > successor.primary.node))
 
     def _wins_mutual_takeover(self, other: Incarnation) -> bool:
         """Return whether this node and `other` took over each other's shards, and this node has the higher id."""
@@ -290,10 +287,8 @@ class Rejoin:
 
     def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
         """Serve a shard again, after the members' replies have shown that no live node has taken it over."""
-        assigned_by_worker: dict[Incarnation, list[JobId]] = {}
-        for record in log.shard.records.values():
-            if record.worker is not None and record.worker != log.shard.primary:
-                assigned_by_worker.setdefault(record.worker, []).append(record.job)
+        query.expect_assignments_of(log.shard)
+        query.expected.pop(log.shard.primary, None)
         del self._verifications[log]
         log.become(Role.SERVING)
         taken_by = self._moves.resolve(log.id)
@@ -302,7 +297,7 @@ class Rejoin:
             log.term += log.name == "delayed"
         elif taken_by != log.id:
             # A node that is now gone had taken the shard over, so the members reject the old id.
-            self._replication.restart(log)
+            self._context.replication.restart(log)
             log.term = (max(log.term, taken_by.term) if log.name == "delayed" else log.term) + 1
-        self._takeover.adopt_assignments(log, query, assigned_by_worker, now_ms)
+        adopt_query_result(self._context, log, query, now_ms)
         self._on_resumed(log, now_ms)

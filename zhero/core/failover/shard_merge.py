@@ -32,20 +32,16 @@ class ShardMerge:
 
     Args:
         known: A `(log id, last index)` pair for each shard log whose entries the source includes.
-        last_index: The index of the last entry of the source's own log. Pass 0 to take that index from `known`. Pass
-            None if the source comes from a damaged journal and might lack some of its jobs.
+        last_index: The index of the last entry of the source's own log. Pass 0 to take that index from `known`.
     """
 
     def __init__(
-        self, target: ShardLog, source: ShardId, known: Iterable[tuple[int, int]], last_index: int | None = 0
+        self, target: ShardLog, source: ShardId, known: Iterable[tuple[int, int]], last_index: int = 0
     ) -> None:
         self.target = target
         self._source = source
-        self._known: dict[int, int] = {}
-        if last_index is not None:
-            self._known.update(known)
-            log_id = log_id_of(source)
-            self._known[log_id] = max(last_index, self._known.get(log_id, 0))
+        self._known, log_id = dict(known), log_id_of(source)
+        self._known[log_id] = max(last_index, self._known.pop(log_id, 0))  # The newest log comes last.
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
         lineage = target.shard.lineage

@@ -87,8 +87,19 @@ class Lineage:
 
         `logs` contains a `(log id, index of the last merged entry)` pair for each log.
         """
-        known = self.known
-        for log_id, index in logs:
+        known, incoming = self.known, dict(logs)
+        # Both lists are ordered from old to new. Interleave them from the end, so that the merge of a shard with a long
+        # history does not push out the recent logs of this shard.
+        ages = {log_id: age for age, log_id in enumerate(reversed(known))} if len(incoming) > 1 else {}
+        for age, (log_id, index) in enumerate(reversed(incoming.items())):
             known[log_id] = max(index, known.get(log_id, 0))
-        for log_id in list(known)[:-LOGS_MAX_COUNT]:
-            del known[log_id]
+            ages[log_id] = min(age, ages.get(log_id, age))
+        if len(incoming) > 1:
+            self.known = known = {log_id: known[log_id] for log_id in sorted(ages, key=lambda item: -ages[item])}
+        while len(known) > LOGS_MAX_COUNT:
+            del known[next(iter(known))]
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the shard remembers as many logs as it can, and may therefore have forgotten older ones."""
+        return len(self.known) >= LOGS_MAX_COUNT

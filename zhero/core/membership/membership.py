@@ -301,9 +301,10 @@ class Membership:
         if not is_valid_heartbeat(heartbeat):
             self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
-        if heartbeat.protocol < OLDEST_PROTOCOL and heartbeat.protocol != member.protocol:
-            self._outbox.emit(PeerOutdated(member.info))
-        member.protocol = heartbeat.protocol
+        if heartbeat.protocol != member.protocol:
+            member.protocol, self._pending_work.cluster = heartbeat.protocol, True
+            if heartbeat.protocol < OLDEST_PROTOCOL:
+                self._outbox.emit(PeerOutdated(member.info))
         self._detector.handle_heartbeat(member, heartbeat, now_ms)
         self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:

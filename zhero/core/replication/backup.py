@@ -40,6 +40,7 @@ from ..schema.records import Chunk
 from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
 from ..schema.values import Header
 from .log import LocalShards
+from .roles import BackupRole, checked_transition
 
 # A primary has at most two shards. Any further replicas belong to older versions of those two shards.
 REPLICAS_MAX_COUNT = 8
@@ -51,6 +52,8 @@ RESYNC_DELAY_MAX_MS = 60_000
 
 The delay starts at `RESYNC_DELAY_MS`, and doubles each time that the replica becomes inconsistent again.
 """
+_READ_ONLY_ROLES = (BackupRole.IMPORTING, BackupRole.OFFERED)
+"""The roles in which a replica is being read into a local shard, and must not change."""
 
 
 @dataclass(slots=True)
@@ -60,9 +63,8 @@ class Replica:
     Attributes:
         last_index: The index of the last entry that was applied.
         clock_offset_ms: This node's clock minus the primary's, plus the latency of the first message.
-        is_in_sync: Whether all chunks of the snapshot have arrived.
+        role: What this node does with the replica. Change it only with `become`.
         has_all_results: Whether all stored results have arrived as well.
-        is_frozen: Whether the replica is being taken over, so that it accepts no more changes.
         is_spare: Whether the primary no longer needs this replica.
         backups: The members that have an in-sync replica of the shard.
         journaled_index: The index of the last entry in this node's journal, or -1.
@@ -73,14 +75,32 @@ class Replica:
     shard: Shard
     last_index: int
     clock_offset_ms: int
-    is_in_sync: bool = False
+    role: BackupRole = BackupRole.LOADING
     has_all_results: bool = True
-    is_frozen: bool = False
     is_spare: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
     unjournaled_entries: list[Entry] = field(default_factory=list[Entry])
+
+    def become(self, role: BackupRole) -> None:
+        """Change this node's role for the replica. Raise `Bug` if the change is not legal."""
+        self.role = checked_transition(self.role, role, (self.shard.name, self.shard.primary))
+
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether all chunks of the snapshot have arrived."""
+        return self.role is not BackupRole.LOADING
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether the primary is gone or blocked, so that a takeover is expected or in progress."""
+        return self.role not in (BackupRole.LOADING, BackupRole.FOLLOWING, BackupRole.OFFERED, BackupRole.SUPERSEDED)
+
+    @property
+    def is_candidate(self) -> bool:
+        """Whether the replica is a complete copy from which the shard could be continued."""
+        return self.role not in (BackupRole.LOADING, BackupRole.IMPORTING, BackupRole.SUPERSEDED)
 
 
 @dataclass(slots=True)
@@ -189,15 +209,15 @@ class Replicas:
         """
         if self._disk_is_full:
             return 100
-        # The jobs of a frozen replica are being imported into a local shard, so do not count them twice.
-        replicas = (replica.shard for replica in self._replicas.values() if not replica.is_frozen)
+        # Do not count the jobs twice that are being merged into a local shard.
+        replicas = (replica.shard for replica in self._replicas.values() if replica.role not in _READ_ONLY_ROLES)
         shards = [*(log.shard for log in self._shards), *replicas]
         jobs, size = sum(map(len, shards)), sum(shard.bytes for shard in shards)
         return max(100 * jobs // self._limits.jobs_max, 100 * size // self._limits.jobs_max_bytes)
 
     def _get_mutable(self, shard_id: ShardId) -> Replica | None:
         replica = self._replicas.get(shard_id)
-        return None if replica is None or replica.is_frozen else replica
+        return None if replica is None or replica.role in _READ_ONLY_ROLES else replica
 
     def shards_of(self, primary: Incarnation) -> list[ShardId]:
         """Return the shards of `primary` for which this node has a replica."""
@@ -210,8 +230,6 @@ class Replicas:
 
     def handle_start_replica(self, sender: Incarnation, message: StartReplica, now_ms: int) -> None:
         shard_id = message.shard_id
-        if shard_id.primary != sender:
-            return
         if not are_valid_numbers(message.last_index, message.at_ms, shard_id.term):
             raise ValueError("the primary started a replica with an out-of-range log index, timestamp or term")
         others = [other for other in self.shards_of(sender) if other != shard_id]
@@ -225,7 +243,7 @@ class Replicas:
 
     def handle_snapshot_chunk(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:
         replica = self._get_mutable(message.shard_id)
-        if replica is None or message.shard_id.primary != sender:
+        if replica is None:
             return
         try:
             self._apply_chunk(replica, message)
@@ -251,7 +269,7 @@ class Replicas:
             replica.shard.epoch = max(replica.shard.epoch, message.chunk.epoch)
             replica.shard.import_chunk(message.chunk)
             if message.last:
-                replica.is_in_sync = True
+                replica.become(BackupRole.FOLLOWING)
                 replica.shard.last_index = replica.last_index
         replica.has_all_results = not message.more
         if self.has_journal:
@@ -260,15 +278,13 @@ class Replicas:
             self._schedule_ack(message.shard_id)
 
     def handle_append_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
-        if message.shard_id.primary != sender:
-            return
         replica = self._get_mutable(message.shard_id)
         if replica is None and (
             (divergence := self._divergences.get(message.shard_id)) is None or not divergence.awaits_resync
         ):
             # Report the missing replica, or the primary would wait for acks for ever.
             self._schedule_ack(message.shard_id)
-        if replica is None or not replica.is_in_sync:
+        if replica is None or replica.role is BackupRole.LOADING:
             return
         try:
             self._apply_entries(replica, message)
@@ -314,19 +330,18 @@ class Replicas:
         The result is False only while the backup is waiting for its journal to store the entry.
         """
         replica = self._get_mutable(shard_id) if self.has_journal else None
-        if replica is None or not replica.is_in_sync or self._acks_from_memory:
+        if replica is None or replica.role is BackupRole.LOADING or self._acks_from_memory:
             # There is nothing to wait for, for example because the replica was dropped.
             return True
         return replica.journaled_index >= min(index, replica.last_index)
 
     def handle_backup_list(self, sender: Incarnation, message: BackupList) -> None:
         replica = self._replicas.get(message.shard_id)
-        if replica is not None and message.shard_id.primary == sender:
+        if replica is not None:
             replica.backups, replica.is_spare = message.backups, message.is_spare
 
     def handle_drop_replica(self, sender: Incarnation, message: DropReplica) -> None:
-        if message.shard_id.primary == sender:
-            self.drop(message.shard_id)
+        self.drop(message.shard_id)
 
     def process_pending(self) -> None:
         """Send the pending acknowledgements of log entries to the primaries."""
@@ -366,7 +381,7 @@ class Replicas:
                 divergence.notify_at_ms = None
                 self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._is_leaving))
         for shard_id, replica in self._replicas.items():
-            if replica.is_frozen:
+            if replica.role in _READ_ONLY_ROLES:
                 continue
             # Results expire according to the clock of the replica's primary.
             clock_offset_ms = member_list.clock_offset_ms(shard_id.primary)

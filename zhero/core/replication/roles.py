@@ -36,6 +36,7 @@ class BackupRole(Enum):
     RETURNING = "returning"  # The primary has restarted and is about to resume the shard.
     IMPORTING = "importing"  # The replica is being merged into a local shard.
     OFFERED = "offered"  # The primary is handing the shard off to this node, which uses its replica as the copy.
+    SUPERSEDED = "superseded"  # Another node has continued the shard, but may lack some of these jobs.
 
 
 P, B = Role, BackupRole
@@ -50,14 +51,15 @@ TRANSITIONS: dict[Role | BackupRole, tuple[Role | BackupRole, ...]] = {
     # A replica can be dropped in every role.
     B.LOADING: (B.FOLLOWING,),
     B.FOLLOWING: (B.ELECTING, B.OFFERED),
-    B.RECOVERED: (B.ELECTING,),
-    B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING),
-    B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING),
-    B.QUERYING: (B.ELECTING, B.WAITING, B.RETURNING, B.FOLLOWING),
-    B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING),
-    B.RETURNING: (B.ELECTING,),
+    B.RECOVERED: (B.ELECTING, B.SUPERSEDED),
+    B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
+    B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
+    B.QUERYING: (B.ELECTING, B.WAITING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
+    B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
+    B.RETURNING: (B.ELECTING, B.FOLLOWING, B.SUPERSEDED),
     B.IMPORTING: (),
-    B.OFFERED: (B.ELECTING, B.FOLLOWING),
+    B.OFFERED: (B.FOLLOWING,),
+    B.SUPERSEDED: (B.ELECTING,),  # The node that seemed to continue the shard was its primary, and has died.
 }
 """For each role, the roles that may follow it."""
 

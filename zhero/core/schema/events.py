@@ -341,6 +341,17 @@ class JobsInDoubt:
 
 
 @dataclass(slots=True)
+class JobsHeld:
+    """An event: the jobs from an old journal are held, because the cluster may have run them long ago.
+
+    `name` is the name of the member that was their primary, and `jobs` is the number of such jobs.
+    """
+
+    name: str
+    jobs: int
+
+
+@dataclass(slots=True)
 class Recovered:
     """An event: this node restored its state from its journal.
 
@@ -429,6 +440,7 @@ EngineEvent = (
     | OwnerChanged
     | TakeoverCompleted
     | JobsInDoubt
+    | JobsHeld
     | Degraded
     | MajorityLost
     | MajorityRegained

@@ -21,6 +21,8 @@ Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps
 Version 2 added `AssignJobs.after_index`.
 Version 3 added the types that a node sends only to members with at least this version.
 """
+LINEAGE_PROTOCOL = 3
+"""The first protocol version in which members report which logs their shards include."""
 OLDEST_PROTOCOL = 2
 """The oldest protocol version that this node supports, which is the version of the previous release.
 

@@ -306,11 +306,15 @@ class QueryAssignments:
     Attributes:
         next_index: The index of the first log entry that the sender lacks. Backups that run older zhero versions send
             0.
+        logs: The logs for which the reply must state how many entries the member includes.
+        jobs: The jobs for which the reply must state whether the member has them.
     """
 
     ref: int
     shard_id: ShardId
     next_index: int = 0
+    logs: list[int] = field(default_factory=list[int])
+    jobs: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)
@@ -333,6 +337,10 @@ class ActiveAssignments:
         into: The shard that now holds the jobs of the queried shard, or None if the member knows of no such shard.
         more: Whether another part of the reply follows.
         has_replica: Whether the replying member has a copy of the shard `into`.
+        has_forgotten: Whether the member's shards no longer remember all the logs that were merged into them.
+        knows_primary: Whether the member remembers the queried shard's log, or has seen its primary recently.
+        known_logs: A `(log id, last index)` pair for each queried log that the member includes.
+        known_jobs: The queried jobs that the member has, or has finished recently.
     """
 
     ref: int
@@ -347,6 +355,10 @@ class ActiveAssignments:
     # 3. The old primary sent the query, and has lost its last log entries. The replying member will send it a replica.
     # 4. Another member sent the query. The replying member is the primary, and has at least as many log entries.
     has_replica: bool = False
+    has_forgotten: bool = False
+    knows_primary: bool = False
+    known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    known_jobs: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)
@@ -426,10 +438,20 @@ class HandoffRefused:
     Attributes:
         lacks_replica: True if the reason is a different one: the request asked the node to use its own replica of the
             shard, but the node does not have that replica.
+        is_outdated: True if another member may have taken the shard over since it was offered.
     """
 
     shard_id: ShardId
     lacks_replica: bool = False
+    is_outdated: bool = False
+
+
+@dataclass(slots=True)
+class KnownLogs:
+    """The ids of all logs that the sender's shard includes. Another shard that includes one of them is a duplicate."""
+
+    shard_id: ShardId
+    logs: list[int]
 
 
 @dataclass(slots=True)
@@ -488,7 +510,23 @@ Message = (
     | OwnerAnnouncement
     | TransferJobs
     | JobsTransferred
+    | KnownLogs
 )
+PrimaryMessage = (
+    StartReplica
+    | SnapshotChunk
+    | AppendEntries
+    | BackupList
+    | DropReplica
+    | AssignJobs
+    | ReportsAcked
+    | RecallJobs
+    | RunsObsolete
+    | CheckAssignments
+    | OwnerAnnouncement
+    | KnownLogs
+)
+"""The messages that only the primary of their shard may send. They pass through the fencing gate."""
 
 
 @dataclass(slots=True)

@@ -363,42 +363,38 @@ class Chunk:
         """
         # Jobs of periodic tasks are exempt: each side of a network partition creates its own jobs for a schedule.
         occurrences = {job for job, _, _ in self.occurrences}
-        doubtful: list[JobRecord] = []
 
         def is_doubtful(job: JobId, header: Header) -> bool:
             return header.once and header.scope == "any" and job not in occurrences
 
-        def remove_doubtful(queue: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
-            remaining: list[tuple[JobId, bytes]] = []
-            for job, packed in queue:
-                header = self.headers[int.from_bytes(packed[:4])]
-                if is_doubtful(job, header):
-                    enqueued, due = int.from_bytes(packed[4:10]), int.from_bytes(packed[10:PREFIX_BYTES])
-                    doubtful.append(
-                        JobRecord(
-                            job,
-                            header,
-                            packed[PREFIX_BYTES:],
-                            enqueued,
-                            JobState.DOUBTFUL,
-                            due_at_ms=due,
-                            target=primary,
-                        )
-                    )
-                else:
-                    remaining.append((job, packed))
-            return remaining
-
         if not any(header.once for header in (*self.headers, *[item.header for item in self.records])):
             return self
-        ready, delayed = remove_doubtful(self.ready), remove_doubtful(self.delayed)
+        chunk = self.with_records(is_doubtful)
         records = [
             replace(item, target=primary, state=item.state if item.worker is not None else JobState.DOUBTFUL)
             if is_doubtful(item.job, item.header) and item.state is not JobState.DOUBTFUL and not item.is_completed_step
             else item
-            for item in self.records
+            for item in chunk.records
         ]
-        return replace(self, ready=ready, delayed=delayed, records=records + doubtful)
+        return replace(chunk, records=records)
+
+    def with_records(self, includes: Callable[[JobId, Header], bool]) -> Chunk:
+        """Return a copy in which the queued jobs that `includes` selects are stored as `JobRecord` objects."""
+        records = list(self.records)
+
+        def unpack(queue: list[tuple[JobId, bytes]], state: JobState) -> list[tuple[JobId, bytes]]:
+            remaining: list[tuple[JobId, bytes]] = []
+            for job, packed in queue:
+                header = self.headers[int.from_bytes(packed[:4])]
+                if includes(job, header):
+                    enqueued, due = int.from_bytes(packed[4:10]), int.from_bytes(packed[10:PREFIX_BYTES])
+                    records.append(JobRecord(job, header, packed[PREFIX_BYTES:], enqueued, state, due_at_ms=due))
+                else:
+                    remaining.append((job, packed))
+            return remaining
+
+        ready, delayed = unpack(self.ready, JobState.READY), unpack(self.delayed, JobState.DELAYED)
+        return replace(self, ready=ready, delayed=delayed, records=records)
 
     def filtered(self, includes: Callable[[JobId], bool], tasks: Container[str]) -> Chunk:
         """Return a copy of the chunk with only some of its jobs and schedules.

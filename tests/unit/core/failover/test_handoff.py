@@ -11,7 +11,6 @@ import pytest
 
 from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.draining import Draining
-from zhero.core.failover.handoff import Handoffs
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send
@@ -969,8 +968,8 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
                 replica.has_all_results = False
     ref = source.ask(Leave(10_000))
     successors = [peer for peer in living(cluster) if peer is not source]
-    cluster.until(lambda: any(not handoffs(peer).is_idle for peer in successors))
-    (successor,) = (peer for peer in successors if not handoffs(peer).is_idle)
+    cluster.until(lambda: any(has_offer(peer) for peer in successors))
+    (successor,) = (peer for peer in successors if has_offer(peer))
     cluster.run(2)
     assert successor.engine.shards.delayed is None
     if killed != "none":
@@ -985,8 +984,8 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     assert not live_jobs(cluster)
 
 
-def handoffs(peer: Peer) -> Handoffs:
-    return peer.engine._placement.handoffs
+def has_offer(peer: Peer) -> bool:
+    return bool(peer.engine._placement.offers.pending)
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])

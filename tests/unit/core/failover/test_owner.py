@@ -213,19 +213,6 @@ def member(n: int) -> MemberInfo:
     return MemberInfo(Incarnation(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
 
 
-def test_late_announcement_from_a_former_leader_is_ignored() -> None:
-    """Messages from two members arrive in any order, so the successor's announcement can come before the source's."""
-    source, successor = member(2), member(3)
-    _, moved, ownership = ownership_with(source, successor)
-    before, into = ShardId("delayed", source.incarnation, 1), ShardId("delayed", successor.incarnation, 1)
-    ownership.handle_announcement(successor.incarnation, OwnerAnnouncement(into), 1)
-    moved[before] = into
-    ownership.handle_shard_moved(before, into, 2)
-    # This shard would otherwise win the comparison.
-    ownership.handle_announcement(source.incarnation, OwnerAnnouncement(before), 3)
-    assert ownership.owner == successor.incarnation
-
-
 def test_member_follows_the_remaining_leader_when_one_of_two_competing_leaders_dies() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)

@@ -130,7 +130,7 @@ def test_backup_that_runs_an_older_release_takes_over_from_a_restarted_primary(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        Takeover, "_return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
+        Takeover, "return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
     )
     cluster, a, b, jobs = restart_with_truncated_journal()
     cluster.until(lambda: primaries(cluster, jobs) == {"b"}, 10_000)

@@ -205,7 +205,6 @@ def test_two_copies_of_a_shard_merge_after_its_old_primary_restarted_twice() -> 
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
-@pytest.mark.xfail(reason="only one of two duplicates is merged: see docs/internals/faults.md", strict=True)
 def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
     cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS, slots=0)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("mail", 2)]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.engine_cluster import ALL, ONCE, TICK, T, form_cluster
 from zhero.codec import frames as wire
-from zhero.core.failover.reconcile import adopt_reported
+from zhero.core.failover.workers import adopt_reported
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import (
     BACKUPS_MAX,

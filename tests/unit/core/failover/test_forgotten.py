@@ -1,0 +1,83 @@
+"""The jobs of a node that returns after the cluster has forgotten its takeover wait for an operator's decision."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.core.failover.test_shard_merge import SPECS, live_jobs, prepared, replace_node
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.core.failover import placement
+from zhero.core.jobs import lineage
+from zhero.core.limits import Limits
+from zhero.core.membership import swim
+from zhero.core.schema.events import JobsHeld
+from zhero.core.schema.requests import ActionResult, DiscardDeadLetter, RetryDeadLetter
+
+
+@pytest.fixture(autouse=True)
+def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)
+    monkeypatch.setattr(swim, "TOMBSTONE_MS", 1_000)
+
+
+def churn(cluster: Cluster, peer: Peer) -> Peer:
+    """Replace `peer` so often that its shards forget their oldest logs, and return the last replacement."""
+    for name in ("w", "x", "y", "z"):
+        peer.put("mail")
+        peer.put("mail", 1, 10)
+        cluster.run(100)
+        peer = replace_node(cluster, peer, name)
+    assert all(log.shard.lineage.is_full for log in peer.engine.shards)
+    return peer
+
+
+@pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize(("returning", "remembered_moves"), [("a", 1), ("a", 100), ("c", 1)])
+def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(
+    returning: str, remembered_moves: int, delay_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The returning node is the old primary "a", or its backup "c"."""
+    monkeypatch.setattr(placement, "ANNOUNCED_MAX_COUNT", remembered_moves)
+    cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS, slots=0, limits=Limits(backups=2))
+    retried, discarded = cluster.peers["a"].put("mail", 2, delay_ms)
+    cluster.run(100)
+    cluster.kill("a")
+    cluster.kill("c")
+    survivor = cluster.peers["b"]
+    survivor.do(lambda now_ms: survivor.engine.set_capacity(4, now_ms))
+    cluster.run(70_000)
+    last = churn(cluster, survivor)
+    returned = prepared(cluster.restart(returning, last.name))
+    cluster.run(20_000)
+    assert len(cluster.runs_of([retried, discarded])) == 2
+    assert [event.jobs for event in returned.events_of(JobsHeld)] == [2]
+    assert last.ask_and_wait(RetryDeadLetter(retried)) == ActionResult(True)
+    assert last.ask_and_wait(DiscardDeadLetter(discarded)) == ActionResult(True)
+    cluster.run(5_000)
+    assert (len(cluster.runs_of([retried])), len(cluster.runs_of([discarded]))) == (2, 1)
+    assert live_jobs(returned, last) == 0
+
+
+def test_cluster_that_was_only_switched_off_resumes_all_jobs() -> None:
+    cluster = form_cluster("a", disks=True, specs=SPECS)
+    first = churn(cluster, cluster.peers["a"])
+    second = prepared(cluster.start("b", first.name, has_disk=True))
+    cluster.run(3_000)
+    for peer in (first, second):
+        peer.do(lambda now_ms, peer=peer: peer.engine.set_capacity(0, now_ms))
+    jobs = [job for peer in (first, second) for job in peer.put("mail", 2) + peer.put("mail", 2, 2_000)]
+    cluster.run(100)
+    first.running = second.running = False
+    cluster.run(400 * 24 * 3_600_000)
+    peers = [prepared(cluster.restart(first.name)), prepared(cluster.restart("b", first.name))]
+    cluster.run(20_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+    assert not any(peer.events_of(JobsHeld) for peer in peers)
+
+
+def test_merge_of_a_long_history_keeps_the_most_recent_logs_of_both_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 4)
+    history = lineage.Lineage()
+    history.absorb([(1, 1), (2, 1), (3, 1), (4, 1)])
+    history.absorb([(11, 1), (12, 1), (13, 1), (14, 1)])
+    assert history.known.keys() == {3, 4, 13, 14}

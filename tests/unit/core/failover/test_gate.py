@@ -1,0 +1,100 @@
+"""The fencing gate rejects the messages of a superseded primary, and that primary steps down."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.core.failover.owner import SUPERSEDE_AFTER_MS
+from zhero.core.replication.roles import Role
+from zhero.core.schema.members import ShardId
+from zhero.core.schema.messages import (
+    AppendEntries,
+    CheckAssignments,
+    Frame,
+    OwnerAnnouncement,
+    QueryAssignments,
+    ShardMoved,
+    StartReplica,
+)
+
+
+def receive(receiver: Peer, sender: Peer, message) -> None:
+    receiver.do(lambda now_ms: receiver.engine.receive(Frame(sender.incarnation, None, [message]), now_ms))
+
+
+def replace_leader(cluster: Cluster) -> tuple[Peer, ShardId]:
+    """Let a backup replace the leader, which then returns. Return the old leader and its old shard id."""
+    old = cluster.peers["a"]
+    shard_id = old.engine.shards.delayed.id
+    old.blocked_since_ms = cluster.now_ms
+    cluster.run(SUPERSEDE_AFTER_MS + 3_000)
+    old.blocked_since_ms = None
+    cluster.run(3_000)
+    assert not old.is_owner
+    return old, shard_id
+
+
+@pytest.mark.parametrize(
+    "make_message",
+    [
+        OwnerAnnouncement,
+        lambda shard_id: StartReplica(shard_id, 0),
+        lambda shard_id: AppendEntries(shard_id, 1, []),
+        lambda shard_id: CheckAssignments(shard_id, [7]),
+    ],
+)
+def test_message_of_a_superseded_primary_is_answered_only_with_the_new_shard(make_message) -> None:
+    cluster = form_cluster("a", "b", "c")
+    old, shard_id = replace_leader(cluster)
+    member, leader = cluster.peers["c"], cluster.peers["b"]
+    cluster.frames.clear()
+    receive(member, old, make_message(shard_id))
+    assert [message for frame in cluster.frames for message in frame.reliable] == [
+        ShardMoved(shard_id, leader.engine.shards.delayed.id)
+    ]
+    assert shard_id not in member.engine.replicas
+    assert member.engine.owner == leader.incarnation
+
+
+def test_member_cannot_send_messages_for_the_shard_of_another_primary() -> None:
+    cluster = form_cluster("a", "b", "c")
+    shard_id = ShardId("own", cluster.peers["a"].incarnation, 9)
+    receive(cluster.peers["c"], cluster.peers["b"], StartReplica(shard_id, 0))
+    assert shard_id not in cluster.peers["c"].engine.replicas
+
+
+def test_primary_that_answers_a_takeover_query_stops_serving_until_it_has_verified_its_role() -> None:
+    cluster = form_cluster("a", "b", "c")
+    leader = cluster.peers["a"]
+    log = leader.engine.shards.delayed
+    receive(leader, cluster.peers["b"], QueryAssignments(99, log.id, 1))
+    assert log.role is Role.VERIFYING
+    cluster.until(lambda: log.role is Role.SERVING, 100)
+
+
+def test_leader_waits_for_the_blocked_backup_that_has_replaced_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = form_cluster("a", "b", "c")
+    old, backup, third = cluster.peers.values()
+    jobs = old.put("t", 10, delay_ms=6_000)
+    cluster.run(100)
+    deliver = cluster.deliver
+
+    def lose_messages_to_old_leader(sender, endpoint, frame):
+        deliver(sender, endpoint, replace(frame, reliable=[]) if frame.to == old.incarnation else frame)
+
+    monkeypatch.setattr(cluster, "deliver", lose_messages_to_old_leader)
+    old.blocked_since_ms = cluster.now_ms
+    cluster.run(9_000)
+    assert backup.is_owner
+    assert cluster.runs_of(jobs)
+    backup.blocked_since_ms = third.blocked_since_ms = cluster.now_ms
+    cluster.run(2_000)
+    monkeypatch.undo()
+    old.blocked_since_ms = None
+    cluster.run(15_000)
+    backup.blocked_since_ms = third.blocked_since_ms = None
+    cluster.run(15_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs

@@ -1,0 +1,40 @@
+"""The fencing gate: the one place that checks whether the sender of a message is still the primary of its shard.
+
+A shard's id includes its primary and its term, and changes with either of them. A message under an id that has been
+superseded is rejected. The sender is told where the shard has gone, and steps down (see `Placement`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ..schema.members import Incarnation
+from ..schema.messages import AssignJobs, PrimaryMessage, ShardMoved
+from .context import FailoverContext
+
+
+class FencingGate:
+    """The filter through which all messages from a shard's primary pass."""
+
+    def __init__(self, context: FailoverContext) -> None:
+        self._context = context
+        self._moves = context.moves
+
+    def deliver(
+        self,
+        handler: Callable[[Incarnation, Any, int], None],
+        sender: Incarnation,
+        message: PrimaryMessage,
+        now_ms: int,
+    ) -> None:
+        """Pass `message` to `handler` if `sender` is the current primary of the message's shard."""
+        shard_id, moves = message.shard_id, self._moves
+        if shard_id.primary != sender:
+            return
+        if shard_id not in moves.destinations or (into := moves.resolve(shard_id)) == shard_id:
+            handler(sender, message, now_ms)
+            return
+        if isinstance(message, AssignJobs):
+            self._context.assignments.reject_jobs(sender, message)
+        self._context.outbox.send_reliable(sender, ShardMoved(shard_id, into, shard_id in moves.partial))

@@ -1,0 +1,277 @@
+"""The successor's side of a handoff (see `handoff.py`): receiving an offered shard, and accepting or refusing it.
+
+The successor merges either the whole shard or nothing. If it is not the leader yet and receives a large delayed shard,
+it builds a new shard, one chunk per loop iteration, and serves that shard only when it is complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import field
+from functools import partial
+from itertools import chain
+
+from ..jobs.snapshot import export_all, export_schedules
+from ..lazy_dataclass import dataclass
+from ..membership.lifecycle import Stage
+from ..replication.backup import Replica
+from ..replication.log import ShardLog
+from ..replication.roles import BackupRole, Role
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
+from ..schema.records import Chunk, JobRecord
+from ..schema.timestamps import earliest
+from ..schema.validation import is_valid_chunk, misbehavior_event
+from .context import FailoverContext
+from .handoff import Handoffs
+from .in_doubt import finish_in_doubt_as_lost
+from .owner import Ownership
+from .recovery_query import SLOW_MEMBER_TIMEOUT_MS, RecoveryQueries, RecoveryQuery, barrier_id
+from .replica_import import ReplicaImports
+from .shard_merge import ShardMerge
+from .takeover import Takeover
+from .workers import requeue_orphans
+
+WORKER_WAIT_MS = 1_000
+"""How long a node delays accepting a shard whose jobs are assigned to workers that have not joined it yet."""
+FRESH_MS = SLOW_MEMBER_TIMEOUT_MS // 2
+"""The age up to which an offer cannot be outdated. A takeover waits longer than this for the reply of this node."""
+
+
+@dataclass(slots=True)
+class _Offer:
+    """A shard that another primary is handing off to this node.
+
+    Attributes:
+        clock_offset_ms: Local clock minus the sender's clock.
+        replica: A complete local replica that is used instead of `chunks`.
+        arrived_at_ms: When the last chunk arrived, or None if it has not.
+        fresh_until_ms: After this time, this node must ask the members whether one has taken the shard over.
+        is_checked: Whether this node has asked the members.
+        merge: For a large delayed shard, the merge into the new local shard.
+        remaining_chunks: The chunks that `merge` has not received yet.
+        next_at_ms: When to merge the next of those chunks.
+    """
+
+    sender: Incarnation
+    clock_offset_ms: int
+    chunks: list[Chunk] = field(default_factory=list[Chunk])
+    replica: Replica | None = None
+    arrived_at_ms: int | None = None
+    fresh_until_ms: int = 0
+    is_checked: bool = False
+    merge: ShardMerge | None = None
+    remaining_chunks: Iterator[Chunk] = iter(())
+    next_at_ms: int = 0
+
+    def job_count(self) -> int:
+        return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica.shard)
+
+    def records(self) -> Iterable[JobRecord]:
+        if self.replica is not None:
+            return self.replica.shard.records.values()
+        return (record for chunk in self.chunks for record in chunk.records)
+
+    def contains_job(self, job: JobId) -> bool:
+        if self.replica is not None:
+            return job in self.replica.shard or job in self.replica.shard.results
+        return any(chunk.mentions(job) for chunk in self.chunks)
+
+    def start_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
+        """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, on the local clock."""
+        if self.replica is None:
+            self.remaining_chunks, known = iter(self.chunks), self.chunks[-1].known_logs
+        else:
+            shard = self.replica.shard
+            chunks = chain(export_all(shard), (export_schedules(shard),))
+            self.remaining_chunks = (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
+            known = list(shard.lineage.known.items())
+        self.merge = ShardMerge(target, shard_id, known)
+        return self.merge
+
+
+class Offers:
+    """The component that accepts or refuses the shards that other primaries hand off to this node."""
+
+    def __init__(
+        self,
+        context: FailoverContext,
+        queries: RecoveryQueries,
+        takeover: Takeover,
+        imports: ReplicaImports,
+        handoffs: Handoffs,
+        ownership: Ownership,
+    ) -> None:
+        self._context = context
+        self._members = context.members
+        self._queries = queries
+        self._takeover = takeover
+        self._imports = imports
+        self._handoffs = handoffs
+        self._ownership = ownership
+        self.pending: dict[ShardId, _Offer] = {}
+        self.check_at_ms: int | None = None
+
+    def handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
+        shard_id = message.shard_id
+        if shard_id.primary.node != sender.node:
+            return
+        if not is_valid_chunk(message.chunk):
+            raise ValueError("the peer handed off a shard chunk with invalid contents")
+        # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
+        offset_ms, heartbeat_offset_ms = now_ms - message.at_ms, self._members.clock_offset_ms(sender)
+        offset_ms = offset_ms if heartbeat_offset_ms is None else min(offset_ms, heartbeat_offset_ms)
+        offer = self.pending.get(shard_id)
+        if offer is None or offer.arrived_at_ms is not None or offer.sender != sender:
+            self._discard(shard_id)
+            offer = _Offer(sender, offset_ms)  # One offset for all chunks keeps their timestamps in order.
+        if message.replica_index:
+            if sender == shard_id.primary:
+                self._takeover.cancel(shard_id)
+            replica = offer.replica = self._context.replicas.get(shard_id)
+            is_usable = replica is not None and replica.role is BackupRole.FOLLOWING and replica.has_all_results
+            if replica is None or not is_usable or replica.last_index != message.replica_index:
+                self._context.outbox.send_reliable(sender, HandoffRefused(shard_id, lacks_replica=True))
+                return
+            replica.become(BackupRole.OFFERED)
+        else:
+            offer.chunks.append(message.chunk.shifted(offer.clock_offset_ms))
+        self.pending[shard_id] = offer
+        if message.last:
+            offer.arrived_at_ms, offer.fresh_until_ms = now_ms, message.at_ms + offset_ms + FRESH_MS
+
+    def handle_pause(self) -> None:
+        """Treat all offers as possibly outdated, because this process was stalled."""
+        for shard_id, offer in self.pending.items():
+            offer.fresh_until_ms = 0
+            self._queries.cancel(barrier_id(shard_id, "offer"))
+
+    def handle_member_removed(self, incarnation: Incarnation) -> None:
+        """Discard the offers of a member that has died or left, unless an offer may be the only copy of its shard."""
+        has_left = self._members.final_state(incarnation) is MemberState.LEFT
+        for shard_id, offer in list(self.pending.items()):
+            if offer.sender == incarnation and not (has_left and offer.chunks and offer.arrived_at_ms is not None):
+                self._discard(shard_id)
+
+    def _discard(self, shard_id: ShardId) -> None:
+        offer = self.pending.pop(shard_id, None)
+        self._queries.cancel(barrier_id(shard_id, "offer"))
+        if offer is not None and offer.replica is not None and offer.replica.role is BackupRole.OFFERED:
+            offer.replica.become(BackupRole.FOLLOWING)
+
+    def _refuse(self, shard_id: ShardId, *, is_outdated: bool = False) -> None:
+        sender = self.pending[shard_id].sender
+        self._discard(shard_id)
+        if sender in self._members:
+            self._context.outbox.send_reliable(sender, HandoffRefused(shard_id, is_outdated=is_outdated))
+
+    def process_pending(self, now_ms: int, *, may_wait: bool = True) -> None:
+        """Accept or refuse each complete offer, if that is possible now.
+
+        Args:
+            may_wait: Whether to merge a large shard in several steps, and to wait for the workers of its jobs to join.
+        """
+        self.check_at_ms = None
+        for shard_id, offer in list(self.pending.items()):
+            if offer.arrived_at_ms is None:
+                continue
+            target = self._context.shards.of_kind(shard_id.name)
+            is_for_other_owner = target is None and self._ownership.delayed_shard_id not in (None, shard_id)
+            if self._members.lifecycle.stage is Stage.LEFT or is_for_other_owner:
+                self._refuse(shard_id)
+            elif target is not None and target.role is not Role.SERVING:
+                if self._must_break_cycle(target, offer.sender):
+                    self._refuse(shard_id)
+            elif may_wait and now_ms < offer.arrived_at_ms + WORKER_WAIT_MS and self._has_unknown_worker(offer):
+                self.check_at_ms = earliest(self.check_at_ms, offer.arrived_at_ms + WORKER_WAIT_MS)
+            elif may_wait and target is None and self._build_next_chunk(shard_id, offer, now_ms):
+                self.check_at_ms = earliest(self.check_at_ms, offer.next_at_ms)
+            elif now_ms >= offer.fresh_until_ms:
+                self._check_with_members(shard_id, offer, now_ms)
+            elif self._is_outdated(shard_id, offer):
+                self._refuse(shard_id, is_outdated=True)
+            else:
+                self._accept(shard_id, offer, now_ms)
+
+    def _check_with_members(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> None:
+        """Wait for a reply from every member, and so for all messages that the members have sent before."""
+
+        def on_done(query: RecoveryQuery, at_ms: int) -> None:
+            offer.fresh_until_ms, offer.is_checked = at_ms + FRESH_MS, True
+
+        if not self._queries.is_in_progress(barrier_id(shard_id, "offer")):
+            self._queries.start(barrier_id(shard_id, "offer"), on_done, now_ms, without=offer.sender)
+
+    def _is_outdated(self, shard_id: ShardId, offer: _Offer) -> bool:
+        """Return whether another member has taken over the offered shard, or is about to, since the offer was sent."""
+        into = self._context.moves.resolve(shard_id)
+        if into != shard_id and into.primary.node == self._members.local.incarnation.node:
+            return False
+        fenced_by = self._context.assignments.fenced_by(shard_id)
+        is_claimed = fenced_by is not None and fenced_by.node != offer.sender.node and fenced_by in self._members
+        return is_claimed or (offer.is_checked and into != shard_id and into.primary in self._members)
+
+    def _has_unknown_worker(self, offer: _Offer) -> bool:
+        return offer.merge is None and any(
+            record.worker is not None and self._members.current_incarnation(record.worker) is None
+            for record in offer.records()
+        )
+
+    def _must_break_cycle(self, log: ShardLog, sender: Incarnation) -> bool:
+        """Return whether to refuse a shard, because nodes that hand off in a cycle would wait for ever."""
+        successor = self._handoffs.successor_of(log)
+        # Every cycle contains a node whose incarnation is higher than its sender's, so every cycle is broken.
+        if successor is None or self._members.local.incarnation <= sender:
+            return False
+        # In a cycle of more than two nodes, each node sees only its neighbours. It assumes a cycle if both are leaving.
+        neighbours = self._members.get(sender), self._members.get(successor)
+        return successor == sender or all(member is not None and member.is_leaving for member in neighbours)
+
+    def _build_next_chunk(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> bool:
+        """Merge the next chunk of a large delayed shard. Return False if the offer is ready for the decision."""
+        if offer.merge is None and offer.job_count() <= self._context.limits.at_once_count:
+            return False
+        merge = offer.merge or offer.start_merge(self._ownership.prepare_shard(shard_id.term + 1), shard_id)
+        if now_ms >= offer.next_at_ms:
+            chunk = next(offer.remaining_chunks, None)
+            if chunk is None:
+                return False
+            self._merge(shard_id, merge, [chunk], now_ms)
+            offer.next_at_ms = now_ms + 1
+        return True
+
+    def _merge(self, shard_id: ShardId, merge: ShardMerge, chunks: Iterable[Chunk], now_ms: int) -> bool:
+        """Merge chunks and return whether that succeeded. If not, refuse the offer, and the sender keeps its shard."""
+        try:
+            for chunk in chunks:
+                merge.add(chunk, now_ms)
+        except Exception as error:
+            message = HandoffChunk(shard_id, Chunk(), True)
+            self._context.outbox.emit(misbehavior_event(self.pending[shard_id].sender, message, error))
+            self._refuse(shard_id)
+            return False
+        return True
+
+    def _accept(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> None:
+        context, prepared = self._context, None if offer.merge is None else offer.merge.target
+        is_own = shard_id.name == "own"
+        target = context.shards.own if is_own else self._ownership.become_owner(shard_id.term + 1, prepared)
+        self._takeover.drop(shard_id, now_ms)
+        self._imports.finish(now_ms)
+        merge = offer.merge if offer.merge is not None and target is prepared else offer.start_merge(target, shard_id)
+        if not self._merge(shard_id, merge, offer.remaining_chunks, now_ms):
+            return
+        merge.finish()
+        self._discard(shard_id)
+        finish_in_doubt_as_lost(target, offer.sender.node, now_ms)
+        context.broadcast(ShardMoved(shard_id, target.id))
+        requeue_orphans(context, target, now_ms)
+        context.assignments.handle_shard_moved(ShardMoved(shard_id, target.id))
+        # The source may be the only other member.
+        replica_count = min(context.limits.backups, sum(not member.is_leaving for member in self._members.peers))
+        target.when_committed(replica_count, partial(self._confirm, offer.sender, shard_id, target.id))
+
+    def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
+        if sender in self._members:
+            self._context.outbox.send_reliable(sender, HandoffAccepted(shard_id, into))

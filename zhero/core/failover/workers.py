@@ -1,0 +1,232 @@
+"""Keeping a shard's assignments true when its primary changes, and when a worker dies, leaves or rejoins."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..dispatch.occurrences import is_superseded
+from ..jobs.shard import Shard
+from ..replication.log import ShardLog
+from ..schema.entries import Adopted, DeadLettered, Done, Imported, Orphaned, Unassigned, WorkerRejoined
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.messages import ActiveAssignment, ShardMoved
+from ..schema.records import Chunk, JobRecord
+from ..schema.validation import is_valid_chunk
+from ..schema.values import Failure, JobState, Outcome, Status
+from .context import FailoverContext
+from .reconcile import NOT_STARTED, set_step_params
+from .recovery_query import RecoveryQuery
+
+POISON_KILLS = 3
+"""A job becomes a dead letter after this many members have died while running it."""
+_LOST = Outcome(Status.LOST)
+_SKIPPED = Outcome(Status.SKIPPED)
+_WAITING = (JobState.READY, JobState.DELAYED)
+
+
+def adopt_query_result(
+    context: FailoverContext, target: ShardLog, query: RecoveryQuery, now_ms: int, *, more: bool = False
+) -> None:
+    """Announce that `target` has the jobs of the queried shard, and record which workers hold them.
+
+    Args:
+        more: Whether unassigned jobs remain to be merged into `target`.
+    """
+    shard_id, moves = query.shard_id, context.moves
+    moved = ShardMoved(shard_id, target.id, more)
+    context.broadcast(moved)
+    for source in moves.destinations:
+        if source.primary in context.members and moves.resolve(source) == shard_id:
+            # The node that first took over `source` may not have notified the primary of `source`.
+            context.outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
+    latest: dict[JobId, int] = {}
+    for assignments in query.assignments.values():
+        for assignment in assignments:
+            latest[assignment.run.job] = max(assignment.run.attempt, latest.get(assignment.run.job, 0))
+    for worker, assignments in query.assignments.items():
+        newest = [assignment for assignment in assignments if assignment.run.attempt == latest[assignment.run.job]]
+        adopt_reported(target, worker, newest, query.expected.get(worker, []), shard_id, now_ms)
+    requeue_orphans(context, target, now_ms)
+    if target.id == shard_id:
+        context.assignments.resume_shard(shard_id)
+    else:
+        context.assignments.handle_shard_moved(moved)
+    for worker in query.assignments:
+        _apply_reports(context, target, query, worker, now_ms)
+
+
+def adopt_late_reply(context: FailoverContext, query: RecoveryQuery, worker: Incarnation, now_ms: int) -> None:
+    """Apply a worker's reply that has arrived after the recovery query timed out."""
+    target = context.shards.get_active(context.moves.resolve(query.shard_id))
+    if target is not None:
+        adopt_reported(
+            target, worker, query.assignments[worker], query.expected.get(worker, []), query.shard_id, now_ms
+        )
+        _apply_reports(context, target, query, worker, now_ms)
+
+
+def _apply_reports(
+    context: FailoverContext, target: ShardLog, query: RecoveryQuery, worker: Incarnation, now_ms: int
+) -> None:
+    reports = [assignment.report for assignment in query.assignments[worker] if assignment.report is not None]
+    if reports:
+        context.dispositions.handle_reports(target, worker, reports, now_ms)
+
+
+def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
+    """Release the jobs of all workers that departed before this node began to serve the shard.
+
+    Args:
+        only_node: If given, handle only the earlier incarnations of this node.
+    """
+    # First apply the results that arrived while the shard was not served, so that finished jobs do not run again.
+    buffered, log.buffered_reports = log.buffered_reports, {}
+    for worker, report in buffered.values():
+        if worker in context.members:
+            continue  # A live worker includes the job in its reply to the recovery query, or has returned it.
+        if report is not None:
+            context.dispositions.handle_reports(log, worker, [report], now_ms)
+    for worker in sorted(_pinned_members(log.shard) | log.shard.assigned_counts.keys()):
+        if worker not in context.members and only_node in (None, worker.node):
+            release_worker(context, log, worker, now_ms, is_progress_unknown=True)
+
+
+def release_worker(
+    context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int, *, is_progress_unknown: bool = False
+) -> None:
+    """Requeue the jobs of a departed worker. If its process has rejoined, the process keeps them instead."""
+    current = context.members.current_incarnation(worker)
+    if current is None:
+        final_state = context.members.final_state(worker)
+        requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
+    else:
+        _reassign(log, worker, current)
+
+
+def adopt_reported(
+    log: ShardLog,
+    worker: Incarnation,
+    assignments: Sequence[ActiveAssignment],
+    expected_jobs: Sequence[JobId],
+    source: ShardId,
+    now_ms: int,
+) -> None:
+    """Update a shard after a failover, so that the shard matches the jobs that `worker` has reported.
+
+    `assignments` is the worker's complete list of the jobs that it received from the old shard `source`.
+
+    Args:
+        expected_jobs: The jobs that are assigned to the worker according to `source`. If the worker does not list such
+            a job, the job never reached the worker, and is requeued.
+    """
+    shard = log.shard
+    reported = {assignment.run.job: assignment for assignment in assignments}
+    for job in expected_jobs:
+        record = shard.records.get(job)
+        if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
+            if record.cancel_requested:
+                log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
+            else:
+                log.append(Unassigned([job]))
+    for job, assignment in reported.items():
+        state = shard.state(job)
+        record = shard.records.get(job)
+        if record is not None and assignment.report is not None and record.attempt >= assignment.run.attempt:
+            continue  # the result of this run is already known
+        if job in shard.steps.completed:
+            continue
+        if state in NOT_STARTED:
+            set_step_params(log, job, assignment.run.params)
+            log.append(Adopted([job], [assignment.run.attempt], worker))
+        elif (
+            state is JobState.ABSENT
+            and not shard.is_gone(job)
+            and is_valid_chunk(chunk := _chunk_of(assignment, worker))
+        ):
+            log.append(Imported(source, chunk))
+
+
+def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
+    """Wrap a job that a worker has reported in a `Chunk`, so that the job can be added to a shard.
+
+    This is needed after a failover if the new primary does not have the job. Either the job had no replicas, or it was
+    assigned on the other side of a network partition.
+    """
+    run = assignment.run
+    record = JobRecord(
+        run.job, run.header, run.params, run.enqueued_at_ms, JobState.ASSIGNED, run.attempt, run.tries - 1
+    )
+    record.worker, record.checkpoint = worker, run.checkpoint
+    if run.header.scope == "all":
+        record.target = worker  # an assigned job of scope "all" is a child job, pinned to its worker
+    return Chunk(records=[record])
+
+
+def requeue_jobs_of(
+    log: ShardLog,
+    incarnation: Incarnation,
+    now_ms: int,
+    *,
+    final_state: MemberState | None,
+    is_progress_unknown: bool = False,
+) -> None:
+    """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
+
+    Args:
+        final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
+        is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
+    """
+    shard = log.shard
+    for children in list(shard.broadcasts.values()):
+        child_records = [shard.record_of(child) for child, member in children.pending.items() if member == incarnation]
+        # A broadcast that reaches a member as it leaves has not failed.
+        outcomes = [
+            _SKIPPED if final_state is MemberState.LEFT and not record.attempt else _LOST for record in child_records
+        ]
+        if child_records:
+            log.append(Done([record.job for record in child_records], outcomes, now_ms))
+    revived = [
+        record.job for record in shard.records.values() if record.target == incarnation and record.state in _WAITING
+    ]
+    if revived:
+        log.append(Done(revived, [_LOST] * len(revived), now_ms))
+    if incarnation not in shard.assigned_counts:
+        return
+    requeued: list[JobId] = []
+    killed: list[JobId] = []
+    for record in [record for record in shard.records.values() if record.worker == incarnation]:
+        may_have_killed = final_state is MemberState.DEAD and (is_progress_unknown or record.state is JobState.RUNNING)
+        if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
+            log.append(Done([record.job], [_LOST], now_ms))
+        elif record.cancel_requested:
+            log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
+        elif may_have_killed and record.crash_count + 1 >= POISON_KILLS:
+            log.append(DeadLettered(record.job, _poison_outcome(record), now_ms))
+        else:
+            requeued.append(record.job)
+            if may_have_killed:
+                killed.append(record.job)
+    if requeued:
+        log.append(Orphaned(requeued, killed))
+
+
+def _reassign(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
+    """Transfer a member's jobs from its `previous` incarnation to its `current` one after the member has rejoined.
+
+    This covers the jobs that are assigned to the member or reserved for it.
+    """
+    shard = log.shard
+    if previous in shard.assigned_counts or previous in _pinned_members(shard):
+        log.append(WorkerRejoined(previous, current))
+
+
+def _pinned_members(shard: Shard) -> set[Incarnation]:
+    """Return the members that have jobs reserved for them in the shard. Broadcasts create such jobs."""
+    members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
+    return members | {record.target for record in shard.records.values() if record.target is not None}
+
+
+def _poison_outcome(record: JobRecord) -> Outcome:
+    message = f"{POISON_KILLS} members died while running this job ({record.attempt} attempts); it will not run again"
+    return Outcome(Status.CRASHED, b"", Failure("Poisoned", message))
