@@ -81,7 +81,7 @@ class TestNode(Node):
             compared with the real time, even after `advance`.
         middleware: Middleware for enqueues and runs, as for `Node`.
         inline: If True, an enqueue call waits until its job has finished, together with any jobs that the job enqueues.
-            The call does not wait for jobs that are due later.
+            The call does not wait for jobs that are due later. Rate limits do not apply.
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
@@ -169,11 +169,13 @@ class TestNode(Node):
         return self._running().clock.now_ms()
 
     def _specs(self) -> list[TaskSpec]:
-        """Return the descriptions of the node's tasks, with `result_ttl` raised to the maximum unless it is 0."""
+        """Return the descriptions of the node's tasks, with `result_ttl` raised to the maximum unless it is 0.
+
+        An inline node also removes the rates from the limits, because a job must run before its enqueue call returns.
+        """
+        specs = [_without_rates(spec) if self._inline else spec for spec in super()._specs()]
         # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
-        return [
-            replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()
-        ]
+        return [replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in specs]
 
     async def advance(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
@@ -318,6 +320,10 @@ class TestNode(Node):
 
     async def _running_jobs(self) -> list[JobView]:
         return [job for job in (await self.all_jobs()).values() if job.state == "running"]
+
+
+def _without_rates(spec: TaskSpec) -> TaskSpec:
+    return replace(spec, limits=tuple([replace(limit, starts=0, per_ms=0, burst=1) for limit in spec.limits]))
 
 
 def _current_job_id() -> str:

@@ -33,7 +33,7 @@ from pathlib import PurePath
 from typing import Any, ForwardRef, TypeVar, cast
 
 from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
-from .models import RecordAdapter, ambiguous_type_message, has_pydantic, is_record, pydantic_adapter
+from .models import RecordAdapter, ambiguous_type_message, attributes_of, has_pydantic, is_record, pydantic_adapter
 from .values import supported_type, to_subclass
 
 _SHOWN_CHOICES_MAX_COUNT = 10
@@ -44,11 +44,12 @@ _type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)`
 
 _RESOLUTION_ERRORS = (NameError, AttributeError, TypeError, SyntaxError)
 """The exceptions that evaluating an annotation raises if one of its names is undefined at runtime."""
-_WRAPPERS = tuple(
+WRAPPERS = tuple(
     getattr(typing, name)
     for name in ("Annotated", "Required", "NotRequired", "ReadOnly", "Final")
     if hasattr(typing, name)
 )
+"""The special forms that add information to the type in their first argument."""
 _SEQUENCES = (list, tuple, set, frozenset)
 
 
@@ -91,14 +92,42 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
     if has_pydantic(hint):
         return pydantic_adapter(hint)
     origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
-    if origin in _WRAPPERS:
+    if origin in WRAPPERS:
         return adapter_for(parts[0], scope)
     if origin is typing.Union or origin is types.UnionType:
         return _union(parts, scope)
-    for inner in ("__supertype__", "__value__"):  # Unwrap a `NewType` or a `type` alias.
-        if not isinstance(origin, type) and hasattr(origin, inner):
-            return adapter_for(getattr(origin, inner), scope)
+    if (aliased := aliased_type(origin)) is not None:
+        return adapter_for(aliased, scope)
     return _adapter_for_class(origin, parts, scope) if isinstance(origin, type) else None
+
+
+def aliased_type(origin: object) -> Any:
+    """Return the type for which a `NewType` or a `type` alias stands, or None for any other annotation."""
+    if isinstance(origin, type):
+        return None
+    try:
+        return getattr(origin, "__supertype__", None) or getattr(origin, "__value__", None)
+    except NameError:  # The value of a `type` alias is evaluated lazily, and may use a name that is not defined yet.
+        return None
+
+
+def field_hints(origin: Any) -> dict[str, Any]:
+    """Return the annotation of each field of a model, by the key under which the field is sent.
+
+    The key of a field of a `NamedTuple` is its index. The result is empty for a class that is not a model.
+    """
+    if hasattr(origin, "__pydantic_validator__") and hasattr(origin, "model_fields"):
+        return {name: field.rebuild_annotation() for name, field in origin.model_fields.items()}
+    if typing.is_typeddict(origin):
+        return _hints_of(origin)
+    if is_record(origin):
+        attributes = attributes_of(origin)
+    elif _is_subclass(origin, tuple) and hasattr(origin, "_fields"):
+        attributes = {str(index): name for index, name in enumerate(origin._fields)}
+    else:
+        return {}
+    hints = _hints_of(origin)
+    return {key: hints[name] for key, name in attributes.items() if name in hints}
 
 
 def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
@@ -145,7 +174,7 @@ def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]
     except _RESOLUTION_ERRORS:
         return [None]
     origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
-    if origin in _WRAPPERS:
+    if origin in WRAPPERS:
         return alternatives_of(parts[0], scope)
     if origin is typing.Union or origin is types.UnionType:
         return [origin for part in parts for origin in alternatives_of(part, scope)]

@@ -93,6 +93,10 @@ class FunctionAdapter:
             else {parameter.name: (parameter.annotation, scope) for parameter in self._parameters}
         )
 
+    def dict_hint(self) -> tuple[Any, AnnotationScope]:
+        """Return the annotation of the parameter that receives all arguments as one dict, and its scope."""
+        return self._parameters[0].annotation, scope_of(self._function)
+
     def describe_params(self) -> dict[str, tuple[str, str | None]]:
         """Return the annotation and the default value of each parameter as text, for display.
 

@@ -39,15 +39,18 @@ def _decode_dict(where: bytes) -> dict[str, Any]:
     return cast("dict[str, Any]", wanted) if isinstance(wanted, dict) else {}
 
 
-def read_param(params: bytes, name: str) -> bytes | None:
-    """Return the encoded value of one argument, or None if it is absent or cannot be decoded."""
+def read_param(params: bytes, path: str) -> bytes | None:
+    """Return the encoded value of an argument or of one of its fields, or None if it is absent or cannot be decoded.
+
+    `path` is the argument's name, followed by any field names or tuple indexes, separated by dots. Values that are
+    equal for deduplication have the same encoding.
+    """
     try:
-        decoded: Any = decode(params)
-        if not isinstance(decoded, dict):
-            return None
-        values = cast("dict[str, Any]", decoded)
-        return encode(values[name], name) if name in values else None
-    except ParamsInvalid:
+        value: Any = decode(params)
+        for key in path.split("."):
+            value = value[int(key) if key.isdigit() and type(value) in (list, tuple) else key]
+        return encode(canonical(value), path)
+    except (ParamsInvalid, LookupError, TypeError, RecursionError):
         return None
 
 

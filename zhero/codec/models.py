@@ -32,7 +32,7 @@ def is_record(model: type[Any]) -> bool:
     return dataclasses.is_dataclass(model) or hasattr(model, "__attrs_attrs__") or hasattr(model, "__struct_fields__")
 
 
-def _attributes_of(model: type[Any]) -> dict[str, str]:
+def attributes_of(model: type[Any]) -> dict[str, str]:
     """Map each constructor parameter of a dataclass, attrs class or msgspec struct to the attribute that stores it."""
     if hasattr(model, "__attrs_attrs__"):
         return {
@@ -67,7 +67,7 @@ class RecordAdapter:
         self._model = model
         self._find_field_adapters = find_field_adapters
         self._field_adapters: dict[str, Adapter] | None = None
-        self._attributes = _attributes_of(model)
+        self._attributes = attributes_of(model)
         parameters = list(inspect.signature(model).parameters.values())
         self._required = [
             parameter.name

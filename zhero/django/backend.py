@@ -296,7 +296,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         hub = self._process.hub()
         with backend_task.redacting_errors(params):
             encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
-        priority = int(task.priority) if task.priority or backend_task.origin.priority else None
+        # Without `using(priority=...)`, the job follows the priority that its task has after a deploy.
+        priority = None if task.priority == backend_task.origin.priority else int(task.priority)
         options: JobOptions = backend_task.options(run_at=run_after, priority=priority).job_options
         (job_id,) = hub.take_ids(1)
         options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))

@@ -28,9 +28,9 @@ from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .inline import run_inline
 from .job import NO_OPTIONS, Channel, Job, JobOptions
-from .limits import with_param_limits
 from .middleware import MiddlewareLike, enqueue_middleware, with_middleware
 from .options import Executor, TaskDefinition
+from .param_limits import with_param_limits
 from .running_nodes import BIND_HINT, default_node
 from .signature import Signature
 from .unique import parse_unique as read_unique

@@ -6,9 +6,9 @@ There are three ways to declare a limit:
 - A parameter annotation (`Annotated[int, zhero.Limit(running=1)]`) limits each value of the parameter separately.
 - A named `Limit` (`limits=[stripe]`) is shared by several tasks.
 
-This module converts all three forms to the engine's `LimitSpec`. A limit without a name gets a generated name,
-such as `sync()` for the task `sync`, or `sync(customer)` for its parameter `customer`. A generated name cannot conflict
-with a name that a user chooses, because users' names must not contain parentheses.
+This module and `param_limits.py` convert all three forms to the engine's `LimitSpec`. A limit without a name gets a
+generated name, such as `sync()` for the task `sync`, or `sync(customer)` for its parameter `customer`. A generated name
+cannot conflict with a name that a user chooses, because users' names must not contain parentheses.
 """
 
 from __future__ import annotations
@@ -18,25 +18,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol, cast
 
-from ..codec.function_adapter import FunctionAdapter
-from ..codec.values import encode
-from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT
+from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
 from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX
 from ..core.schema.constraints import LimitSpec as CoreLimit
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
-from .signature import Signature
+from .rates import parse_rate
 
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
-_RATE = re.compile(r"\s*(\d+)\s*/\s*(\d*)\s*([a-z]+)\s*")
-_UNITS_MS = {
-    **dict.fromkeys(("s", "sec", "second", "seconds"), 1_000),
-    **dict.fromkeys(("min", "minute", "minutes"), 60_000),
-    **dict.fromkeys(("h", "hour", "hours"), 3_600_000),
-    **dict.fromkeys(("day", "days"), 86_400_000),
-}
 _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
@@ -113,7 +104,8 @@ class Limit:
     async def take(self, cost: int = 1) -> None:
         """Wait until the limit has free capacity, and then use as much of it as the start of `cost` jobs would.
 
-        With this method, code outside a job, such as a request handler, can share a rate limit with jobs.
+        With this method, code outside a job, such as a request handler, can share a rate limit with jobs. It needs no
+        worker slot. In a job that already holds a permit of this limit, it waits only for the rate.
 
         Args:
             cost: The number of job starts that this call counts as.
@@ -202,33 +194,6 @@ def parse_running(value: object) -> int | None:
     return value
 
 
-def parse_rate(value: object) -> tuple[int, int]:
-    """Parse a rate such as "100/min" into the number of job starts and the interval in milliseconds.
-
-    None means no limit, and is returned as (0, 0).
-
-    Raises:
-        ValueError: The value is not a valid rate.
-    """
-    if value is None:
-        return 0, 0
-    found = _RATE.fullmatch(value) if isinstance(value, str) else None
-    if found is None or found[3] not in _UNITS_MS:
-        raise ValueError("expected a rate in job starts per interval, such as '50/s', '100/min' or '10/5min'")
-    starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS_MS[found[3]]
-    if not (1 <= starts <= RUNNING_MAX_COUNT and 1 <= per_ms <= DURATION_MAX_MS):
-        raise ValueError(
-            f"a rate must allow from 1 to {RUNNING_MAX_COUNT} job starts, in an interval of up to ten years"
-        )
-    return starts, per_ms
-
-
-def validate_rate(value: object) -> object:
-    """Return the `rate` option unchanged, or raise `ValueError` if it is not a valid rate."""
-    parse_rate(value)
-    return value
-
-
 def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[CoreLimit, ...]:
     """Return the limits that a task's options declare.
 
@@ -266,66 +231,6 @@ def parse_shared_limits(value: object) -> tuple[Limit, ...]:
             "to limit only this task, use max_running, rate or in_order"
         )
     return tuple(limits)
-
-
-def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
-    """Return a copy of `spec` with the limits from the parameter annotations of the task's function added.
-
-    Args:
-        spec: The description of the task.
-        signature: The signature of the task's function.
-        is_final: Whether the task's module has finished loading. If False, an annotation that cannot be evaluated yet
-            is skipped.
-
-    Raises:
-        TaskInvalid: An annotation cannot be evaluated, or its limit is not allowed for this task.
-    """
-    adapter: FunctionAdapter | None = getattr(signature, "adapter", None)  # an unbound method has no adapter
-    limits = [*spec.limits]
-    hints = None if adapter is None else adapter.hints()
-    for name, (hint, scope) in hints.items() if hints else ():
-        try:
-            annotation = scope.evaluate(hint)
-        except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
-            if is_final and isinstance(hint, str) and "Limit(" in hint:
-                raise TaskInvalid(
-                    f"task {spec.name}: the annotation of {name} cannot be evaluated, so its `zhero.Limit` cannot be "
-                    f"read; the annotation is {hint}"
-                ) from None
-            continue
-        found = [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Limit)]
-        for number, limit in enumerate(found, 1):
-            limit_name = f"{spec.name}({name})" if number == 1 else f"{spec.name}({name}, {number})"
-            limits.append(limit.as_core(limit_name, name, _encode_default(name, signature)))
-    if len(limits) == len(spec.limits):
-        return spec
-    names = [item.name for item in limits]
-    duplicate = next((name for name in names if names.count(name) > 1), None)
-    if spec.scope == "all":
-        raise TaskInvalid(
-            f"task {spec.name}: a limit cannot be combined with scope='all' (a broadcast task, which runs on "
-            "every node): remove one of them"
-        )
-    if duplicate is not None:
-        raise TaskInvalid(f"task {spec.name}: the limit {duplicate!r} is declared twice: remove one")
-    if len(limits) > LIMITS_MAX_COUNT:
-        raise TaskInvalid(f"task {spec.name}: the task has {len(limits)} limits, but the maximum is {LIMITS_MAX_COUNT}")
-    return replace(spec, limits=tuple(limits))
-
-
-def _encode_default(name: str, signature: Signature) -> bytes:
-    """Return the encoded default value of a parameter.
-
-    Return empty bytes if the parameter has no default, or if the default cannot be encoded or is too large.
-    """
-    if name not in signature.defaults:
-        return b""
-    try:
-        plain = signature.adapter.dump_params("", {name: signature.defaults[name]})
-        encoded = encode(plain[name], name)
-    except ParamsInvalid:  # no job can pass this value explicitly
-        return b""
-    return encoded if len(encoded) <= PAUSE_PARAMS_MAX_BYTES else b""
 
 
 def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:

@@ -36,7 +36,7 @@ from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
-from . import limits, middleware, unique
+from . import limits, middleware, rates, unique
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
@@ -365,7 +365,7 @@ _PARSERS: dict[str, Callable[[object], Any]] = {
     "priority": priority,
     "backups": _backups,
     "max_running": limits.parse_running,
-    "rate": limits.validate_rate,
+    "rate": rates.validate_rate,
     "in_order": flag,
     "limits": limits.parse_shared_limits,
     "delivery": _one_of("at_least_once", "at_most_once"),

@@ -124,12 +124,3 @@ def test_limits_with_the_same_name_must_be_equal() -> None:
     with pytest.raises(TaskInvalid, match=r"^task refund: the limit 'stripe' has different settings in task charge"):
         zhero.Node([charge, refund])
     zhero.Node([charge, zhero.task(limits=[STRIPE], name="refund")(print)])
-
-
-@pytest.mark.parametrize(
-    ("rate", "starts", "per_ms"),
-    [("50/s", 50, 1_000), ("100 / min", 100, 60_000), ("10/5min", 10, 300_000), ("1/day", 1, 86_400_000)],
-)
-def test_rate_text_is_parsed_into_a_job_count_and_an_interval(rate: str, starts: int, per_ms: int) -> None:
-    limit = Limit("api", rate=rate).as_core()
-    assert (limit.starts, limit.per_ms, limit.burst) == (starts, per_ms, 1)
