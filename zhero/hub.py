@@ -312,6 +312,8 @@ class Hub(ScheduleApi):
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job (a dead letter) again, with its full number of retries.
 
+        This also releases a job whose state is "doubtful".
+
         Args:
             job_id: The id of the job.
 
@@ -324,7 +326,7 @@ class Hub(ScheduleApi):
         return await self._with_job_id(job_id, lambda job: self._request_action(RetryDeadLetter(job)))
 
     async def discard(self, job_id: str) -> bool:
-        """Delete a permanently failed job (a dead letter).
+        """Delete a permanently failed job (a dead letter), or cancel a job whose state is "doubtful".
 
         Args:
             job_id: The id of the job.

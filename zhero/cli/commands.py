@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
-from ..admin.dead_letters import for_each_dead_letter
+from ..admin.bulk_actions import for_each_dead_letter, for_each_held_job
 from ..client import Client
 from ..core.schema.ids import NodeId
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
@@ -400,6 +400,9 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
+    if args.held:
+        print(f"{_pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
+        return True
     if args.all is not None:
         print(
             f"{_pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will "
@@ -410,6 +413,9 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
+    if args.held:
+        print(f"{_pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
+        return True
     if args.all is not None:
         print(
             f"{_pluralize(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded"

@@ -134,6 +134,7 @@ def build_parser(version: str) -> Parser:
         target.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
         if name != "cancel":
             target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
+            target.add_argument("--held", action="store_true", help=f"{name} all jobs that are listed as doubtful")
         _add_connection_options(command)
     for name, help_text in (
         ("stop-task", "stop scheduling new runs of a periodic task; also works during a run"),

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, cast
 
-from ..admin.dead_letters import for_each_dead_letter
+from ..admin.bulk_actions import for_each_dead_letter
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub

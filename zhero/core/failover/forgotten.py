@@ -15,12 +15,15 @@ from dataclasses import replace
 from ..jobs.snapshot import export_jobs
 from ..replication.log import ShardLog
 from ..schema.entries import Imported, Moved
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 
 _HELD_STATES = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED, JobState.RUNNING)
+_NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
+"""A DOUBTFUL job names the primary whose return ends the doubt. For a held job, that is a node that never returns."""
 
 
 def hold_jobs(log: ShardLog) -> int:
@@ -46,7 +49,7 @@ def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
 
     chunk = chunk.with_records(is_held)
     records = [
-        replace(record, state=JobState.DOUBTFUL, worker=None)
+        replace(record, state=JobState.DOUBTFUL, worker=None, target=_NO_PRIMARY)
         if is_held(record.job, record.header) and _could_start(record)
         else record
         for record in chunk.records
