@@ -19,6 +19,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar, cast, overload
 
+from ..codec.sizes import any_larger_than, is_larger_than
 from ..codec.values import decode, encode, encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, Limits
@@ -259,29 +260,34 @@ def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> byt
     Raises:
         ParamsInvalid: An argument cannot be encoded, or the encoded arguments are too large.
     """
+    # Arguments that are only a little too large are encoded, so that the error can give their exact size.
+    if is_larger_than(params, 2 * channel.payload_max_bytes):
+        raise _too_large_error(channel, task, f"over {2 * channel.payload_max_bytes}")
     try:
         data = encode(params, "params")
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
     if len(data) > channel.payload_max_bytes:
-        raise _too_large_error(channel, task, data)
+        raise _too_large_error(channel, task, len(data))
     return data
 
 
 def _encode_batch(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]]) -> list[bytes]:
+    if any_larger_than(batch, 2 * channel.payload_max_bytes):
+        raise _too_large_error(channel, task, f"over {2 * channel.payload_max_bytes}")
     try:
         encoded = encode_all(batch, "params")
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
     max_bytes = channel.payload_max_bytes
     if max(map(len, encoded), default=0) > max_bytes:
-        raise _too_large_error(channel, task, next(data for data in encoded if len(data) > max_bytes))
+        raise _too_large_error(channel, task, next(len(data) for data in encoded if len(data) > max_bytes))
     return encoded
 
 
-def _too_large_error(channel: Channel, task: str, data: bytes) -> ParamsInvalid:
+def _too_large_error(channel: Channel, task: str, size: int | str) -> ParamsInvalid:
     return ParamsInvalid(
-        f"task {task}: the arguments are {len(data)} bytes when encoded, more than the {channel.payload_max_bytes} "
+        f"task {task}: the arguments are {size} bytes when encoded, more than the {channel.payload_max_bytes} "
         "allowed (max_payload): store large data elsewhere and pass its key"
     )
 

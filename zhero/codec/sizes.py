@@ -1,0 +1,46 @@
+"""A quick check whether a value is too large to send, which does not encode or copy the value.
+
+The check counts a lower bound of the encoded size, and stops as soon as that exceeds the limit. Its time and memory
+therefore depend on the limit, and not on the size of the value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import chain, compress
+from operator import length_hint
+from typing import Any
+
+from .values import CONTAINER_MAX_DEPTH
+
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_SIZED: tuple[type, ...] = (str, bytes, bytearray, dict, list, tuple, set, frozenset)
+_CONTAINERS: tuple[type, ...] = (dict, list, tuple, set, frozenset)
+
+
+def is_larger_than(params: Mapping[str, Any], max_bytes: int) -> bool:
+    """Return True if the encoded arguments are certainly larger than `max_bytes`."""
+    # Examine one level of nesting at a time, so that C code does the work for each item.
+    level: list[Any] = [*params.values()]
+    for _ in range(CONTAINER_MAX_DEPTH):
+        kinds: set[type] = {*map(type, level)}
+        if kinds <= _SCALARS:
+            return sum(map(length_hint, level)) > max_bytes
+        # Do not ask any other object for its length: a lazy query would run.
+        sized: set[type] = {kind for kind in kinds if issubclass(kind, _SIZED)}
+        max_bytes -= sum(map(len, compress(level, map(sized.__contains__, map(type, level)))))
+        if max_bytes < 0:
+            return True
+        nested: set[type] = {kind for kind in sized if issubclass(kind, _CONTAINERS)}
+        containers: list[Any] = [*compress(level, map(nested.__contains__, map(type, level)))]
+        dicts: list[Any] = [item for item in containers if isinstance(item, dict)]
+        level = [*chain.from_iterable(containers), *chain.from_iterable([item.values() for item in dicts])]
+    return False  # The encoder reports that the value is nested too deeply or contains itself.
+
+
+def any_larger_than(batch: Sequence[Mapping[str, Any]], max_bytes: int) -> bool:
+    """Return True if the encoded arguments of any job in `batch` are certainly larger than `max_bytes`."""
+    values: list[Any] = [value for params in batch for value in params.values()]
+    if _SCALARS.issuperset(map(type, values)) and max(map(length_hint, values), default=0) <= max_bytes:
+        return False  # fast path: only flat arguments, none of which is large
+    return any(is_larger_than(params, max_bytes) for params in batch)
